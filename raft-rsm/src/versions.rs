@@ -1,5 +1,5 @@
 //! The versions of a state machine, and the form of serialized values in each version. The leader
-//! raises the version in force in `replica/driver/duties/versions.rs`.
+//! raises the version in force in `replica/driver/duties/upgrade.rs`.
 //!
 //! Postcard stores neither the names nor the number of fields, so a reader must know which fields
 //! the writer knew. Each log entry, request, answer and image therefore has a version of the state

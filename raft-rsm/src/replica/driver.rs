@@ -50,7 +50,6 @@ mod io;
 mod log_clock;
 mod lone_writes;
 mod meter;
-mod migration_trial;
 mod node_map;
 pub(crate) mod peer_message;
 mod proposals;
@@ -68,8 +67,8 @@ use raft_core::{Effects, EntryId, Incarnation, Node, NodeId, Role, Term};
 use self::apply_schedule::ApplySchedule;
 use self::callers::Callers;
 use self::commit_notices::CommitNotices;
-use self::duties::Duties;
 pub(crate) use self::duties::was_member;
+use self::duties::{Duties, MachineVersions};
 use self::fetches::Fetches;
 pub(crate) use self::hosting::{
     DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits,
@@ -185,14 +184,18 @@ impl Driver {
         } else if machine.never_blocks() && options.apply_inline_max.is_zero() {
             options.apply_inline_max = INLINE_MAX;
         }
-        let mut state = State::new(node, options, own_version, io.now());
-        state.dated_versions = machine.dated_versions().into();
-        state.migrations = machine.migrations_checksum().map(peer_message::shortened);
-        state.awaits_rules = machine.commits() && !state.options.holds_library_back();
+        let mut state = State::new(node, options, io.now());
+        let versions = MachineVersions {
+            latest: machine.version(),
+            offered: own_version,
+            dated: machine.dated_versions().into(),
+            migrations: machine.migrations_checksum().map(peer_message::shortened),
+            has_database: machine.commits(),
+        };
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
         let claim = io.parts.storage.on_host().map(|storage| storage.0.claim());
         let random = io.parts.runtime.random();
-        let duties = Duties::new(&mut state, &stored, claim, machine.version(), listed, random);
+        let duties = Duties::new(&mut state, &stored, claim, versions, listed, random);
         io.staging = Staging::of(&*machine, own_version, stored.database.as_ref());
         let mut schedule = ApplySchedule::default();
         schedule.commits = machine.commits().then(Box::default);
@@ -423,7 +426,7 @@ impl Driver {
         let shrinks = self.hosting.as_ref().is_some_and(|it| it.may_shrink(&self.state));
         let deadlines = [
             if shrinks { self.shrink_at } else { Duration::MAX },
-            self.proposals.next_deadline(&self.state),
+            self.proposals.next_deadline(&self.duties, &self.state),
             self.callers.next_deadline(),
             self.applying.next_deadline(&self.state, &self.callers),
             self.notices.next_deadline(&self.state),

@@ -15,16 +15,18 @@
 //!
 //! | file | duty |
 //! |---|---|
+//! | `gate.rs` | decides whether a command enters the log; runs for each command |
 //! | `storage_check.rs` | stops the node if its files are gone |
 //! | `identity_check.rs` | notices another cluster with the same id, or that the node runs on an old copy |
-//! | `versions.rs` | raises the version of the state machine once all members have it |
-//! | `disk_space.rs` | refuses commands before the disk is full |
-//! | `health.rs` | knows which members can serve; ranks the successors, and judges changes of the voters |
+//! | `upgrade.rs` | decides which versions come into force |
+//! | `disk_space.rs` | knows which disks are full, before a write fails |
+//! | `health.rs` | knows which members can serve, and judges changes of the voters |
 //! | `membership.rs` | checks and begins changes of the members |
 //! | `tick_entries.rs` | advances the log time while no commands arrive |
-//! | `apply_stall.rs` | gives up the leadership if the state machine hangs; runs at the end of each round |
-//! | `leadership.rs` | transfers the leadership for a caller or a shutdown; ends a transfer after the round |
-//! | `priorities.rs` | moves the leadership to a healthy voter with a higher priority |
+//! | `apply_stall.rs` | notices that the state machine hangs; runs at the end of each round |
+//! | `priorities.rs` | finds a healthy voter with a higher priority |
+//! | `succession.rs` | decides whether the leadership moves, and to which voter |
+//! | `shutdown.rs` | decides when a node that shuts down may stop; runs after each round |
 //! | `warnings.rs` | logs that a member has forgotten entries |
 //! | `removal.rs` | notices that the node was removed |
 //! | `snapshot_sending.rs` | decides which followers get a snapshot, and when |
@@ -40,22 +42,25 @@ mod disk_space;
 mod divergence;
 mod events;
 mod followers;
+mod gate;
 mod getters;
 mod health;
 mod identity_check;
-mod leadership;
 mod membership;
 mod priorities;
 mod removal;
 mod routes;
+mod shutdown;
 mod snapshot_sending;
 mod snapshots;
 mod storage_check;
+mod succession;
 mod tick_entries;
-mod versions;
+mod upgrade;
 mod warnings;
 
 use std::fmt::Debug;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use raft_core::{Configuration, LogIndex, NodeId};
@@ -65,25 +70,27 @@ use self::catch_up::CatchUps;
 use self::disk_space::DiskSpace;
 use self::divergence::Comparison;
 use self::followers::Followers;
-use self::health::{Health, Signs, View};
+use self::gate::Gate;
+pub(super) use self::gate::Hold;
+use self::health::{Health, Signs};
 use self::identity_check::IdentityCheck;
 pub(crate) use self::identity_check::was_member;
-use self::leadership::LeadershipTransfer;
 use self::membership::Membership;
 use self::priorities::Priorities;
 use self::removal::Removal;
 use self::routes::Routes;
+use self::shutdown::Shutdown;
 use self::snapshot_sending::SnapshotSending;
 use self::snapshots::Snapshots;
 use self::storage_check::StorageCheck;
+use self::succession::{Reason, Succession, View};
 use self::tick_entries::TickEntries;
-use self::versions::Versions;
+use self::upgrade::Upgrade;
 use self::warnings::Warnings;
 use super::callers::Callers;
 use super::state::State;
 use super::{StateLocation, Stored};
-use crate::codec::payload::Draft;
-use crate::error::{ProposeError, StopReason};
+use crate::error::StopReason;
 use crate::replica::snapshot_transfer::receiving::Chunks;
 use crate::status::TlsStatus;
 use crate::storage::room::Claim;
@@ -91,21 +98,33 @@ use crate::storage::room::Claim;
 /// The result of a duty that needs no timer.
 const NEVER: Duration = Duration::MAX;
 
-/// The answer to each command while [`State::is_claimed`] is set.
-const CLAIMED: &str = "this node has founded a cluster alone, but another cluster has it as a member, so it accepts no \
-                       commands; its log says what to do";
+/// The versions of this node's state machine.
+pub(super) struct MachineVersions {
+    /// The version that the program has.
+    pub(super) latest: u32,
+    /// `latest`, capped by [`crate::Options::version_max`].
+    pub(super) offered: u32,
+    /// The result of [`crate::Database::dated_versions`].
+    pub(super) dated: Box<[u32]>,
+    /// The shortened result of [`crate::Database::migrations_checksum`].
+    pub(super) migrations: Option<NonZeroU16>,
+    /// Whether the machine has a [`crate::Database`].
+    pub(super) has_database: bool,
+}
 
 pub(crate) struct Duties {
+    gate: Gate,
     storage_check: StorageCheck,
     /// `None` if the node has no connector.
     identity: Option<Box<IdentityCheck>>,
-    versions: Versions,
+    upgrade: Upgrade,
     disk_space: DiskSpace,
     health: Health,
     membership: Membership,
     tick_entries: TickEntries,
     apply_stall: ApplyStall,
-    leadership: LeadershipTransfer,
+    succession: Succession,
+    shutdown: Shutdown,
     priorities: Priorities,
     warnings: Warnings,
     removal: Removal,
@@ -121,25 +140,26 @@ pub(crate) struct Duties {
     /// The earliest deadline for a replica that sleeps. It leaves out the periodic storage check, and the
     /// repeated requests to peers.
     deadline_asleep: Duration,
-    /// When `versions.rs` next asks the members for their versions.
-    versions_at: Duration,
+    /// When `upgrade.rs` next asks the members for their versions.
+    upgrade_at: Duration,
 }
 
 impl Duties {
-    /// `program_version` is the version of the program's state machine. If the node has a connector, `listed`
-    /// holds the nodes that the connector was created with. `random` is a random number.
+    /// If the node has a connector, `listed` holds the nodes that the connector was created with.
+    /// `random` is a random number.
     pub(super) fn new(
         state: &mut State,
         stored: &Stored,
         claim: Option<Claim>,
-        program_version: u32,
+        machine: MachineVersions,
         listed: Option<Vec<NodeId>>,
         random: u64,
     ) -> Duties {
         Duties {
+            gate: Gate::new(machine.has_database, state),
             storage_check: StorageCheck::default(),
             identity: listed.map(|listed| Box::new(IdentityCheck::new(listed, stored, state))),
-            versions: Versions::default(),
+            upgrade: Upgrade::new(machine.offered, machine.dated, machine.migrations),
             disk_space: match stored.location {
                 StateLocation::Folder => {
                     DiskSpace::new(stored.free_bytes).with_database(&state.options)
@@ -155,19 +175,20 @@ impl Duties {
             apply_stall: ApplyStall::new(
                 state.options.apply_stall_max.max(state.election_timeout()),
             ),
-            leadership: LeadershipTransfer::default(),
+            succession: Succession::default(),
+            shutdown: Shutdown::default(),
             priorities: Priorities::new(state),
             warnings: Warnings::default(),
             removal: Removal::default(),
             sending: SnapshotSending::new(random),
-            snapshots: Snapshots::new(stored, program_version, state),
+            snapshots: Snapshots::new(stored, machine.latest, state),
             catch_ups: CatchUps::default(),
             followers: Followers::default(),
             routes: Routes::default(),
             divergence: Comparison::new(state.node.id()),
             deadline: None,
             deadline_asleep: NEVER,
-            versions_at: NEVER,
+            upgrade_at: NEVER,
         }
     }
 
@@ -177,11 +198,11 @@ impl Duties {
         self.deadline.is_none_or(|deadline| deadline <= state.now)
             || callers.wait_for_operation()
             || self.identity.as_ref().is_some_and(|identity| identity.are_checking())
-            || self.versions.is_raising()
+            || self.upgrade.is_raising()
             || self.disk_space.has_work(state)
             || self.health.has_work()
             || self.membership.is_changing(state)
-            || self.tick_entries.has_work(state)
+            || (self.tick_entries.has_work(state) && !self.upgrade.is_trying(state))
             || self.priorities.has_work(state)
             || self.sending.has_work()
             || self.snapshots.has_work(state, &self.disk_space)
@@ -204,10 +225,12 @@ impl Duties {
 
     /// `completed` is the last entry that the applier has applied, even if it has not reported this yet.
     pub(super) fn watch_machine(&mut self, state: &mut State, completed: LogIndex) {
-        let Duties { health, followers, catch_ups, priorities, .. } = self;
-        let successor =
-            |state: &State| health.able_successor(state, View { followers, catch_ups, priorities });
-        if self.apply_stall.run(state, completed, &self.snapshots, successor) {
+        let was_late = self.apply_stall.is_late();
+        let hanging = self.apply_stall.run(state, completed, &self.snapshots);
+        if let Some(index) = hanging {
+            self.hand_over(Reason::MachineHangs(index), state);
+        }
+        if hanging.is_some() || was_late != self.apply_stall.is_late() {
             self.request_review();
         }
     }
@@ -228,7 +251,8 @@ impl Duties {
         state: &State,
         callers: &mut Callers,
     ) -> Result<(), StopReason> {
-        self.leadership.settle(state, callers)
+        self.succession.settle(state, callers);
+        self.shutdown.settle(state, callers)
     }
 
     /// Runs the duties. `chunks` reports on the snapshot that this node is receiving. `commit_waits` tells
@@ -242,34 +266,35 @@ impl Duties {
     ) {
         let check_at = self.storage_check.run(state);
         let identity_at = self.identity.as_mut().map_or(NEVER, |identity| identity.run(state));
-        self.versions_at = self.versions.run(state);
+        self.upgrade_at = self.upgrade.run(state);
         let disk_at = self.disk_space.run(state);
         let followers_at = self.followers.run(state);
         self.review_health(state);
         let judge = |target: &Configuration, state: &State| {
             self.health.check_change(target, state, &self.followers)
         };
+        let membership_at = self.membership.run(state, callers, &self.upgrade, &judge);
+        // During a trial of migrations, a tick entry would wait for the machine, which would then seem to hang.
+        let ticks_at =
+            if self.upgrade.is_trying(state) { NEVER } else { self.tick_entries.run(state) };
+        self.follow_priority(state);
         let deadlines = [
             disk_at,
             followers_at,
             self.health.next_deadline(),
-            self.membership.run(state, callers, &self.versions, &judge),
-            self.tick_entries.run(state),
-            self.leadership.next_deadline(),
-            self.priorities.run(state, self.health.own().is_some(), &self.membership),
+            membership_at,
+            ticks_at,
+            self.shutdown.next_deadline(),
+            self.priorities.run(state, self.health.own().is_some()),
             self.warnings.run(state),
             self.sending.run(state, &self.snapshots),
             self.snapshots.run(state, callers, &self.disk_space, &self.sending),
             self.catch_ups.run(state, &self.sending, &self.snapshots, chunks),
         ];
-        // The core itself hands over when this leader is removed, and when its write takes too long.
-        let writes_slowly = |since| state.now.saturating_sub(since) >= state.election_timeout() / 2;
-        let may_leave = state.node.configuration().is_joint()
-            || state.is_retiring()
-            || state.writing_since.is_some_and(writes_slowly);
-        if state.leads() && may_leave {
-            let successor = self.successors(state).first().copied();
-            state.node.prefer_successor(successor);
+        if succession::core_may_hand_over(state) {
+            self.update_health(state);
+            let (_, view) = self.succession();
+            succession::advise_core(view, state);
         }
         self.removal.run(state, callers);
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
@@ -278,14 +303,14 @@ impl Duties {
         // there are no files to check.
         let needs_rounds = self.health.own().is_some() || self.snapshots.has_plans;
         let check_at = if needs_rounds || state.has_files { check_at } else { NEVER };
-        self.deadline = Some(firm_at.min(check_at).min(identity_at).min(self.versions_at));
+        self.deadline = Some(firm_at.min(check_at).min(identity_at).min(self.upgrade_at));
         self.deadline_asleep = firm_at
             .min(if needs_rounds { check_at } else { NEVER })
             .min(self.identity.as_ref().map_or(NEVER, |identity| identity.next_deadline_asleep()));
         // A database commit, a snapshot and a shutdown each need the log on disk to catch up with the
         // applier. Under steady load, the log catches up only if early apply is turned off.
         let waits_for_disk =
-            commit_waits || self.snapshots.waits_for_disk() || self.leadership.shuts_down();
+            commit_waits || self.snapshots.waits_for_disk() || self.shutdown.has_begun();
         // Early apply is also off while the disk is full. Otherwise the state could get ahead of a log that
         // cannot grow. The node must not store a stub while its state is ahead of its log, so it could not
         // compact the log to free space.
@@ -305,15 +330,27 @@ impl Duties {
     /// A leader that cannot serve hands over, if another voter can.
     fn review_health(&mut self, state: &mut State) {
         self.update_health(state);
-        let Duties { health, disk_space, followers, catch_ups, priorities, .. } = self;
-        health.hand_over(state, disk_space, View { followers, catch_ups, priorities });
+        if let Some(own) = self.health.own() {
+            self.hand_over(Reason::Impaired(own), state);
+        }
     }
 
-    /// Returns the other voters, the best successor of this leader first.
-    pub(super) fn successors(&mut self, state: &mut State) -> Vec<NodeId> {
-        self.update_health(state);
-        let Duties { health, followers, catch_ups, priorities, .. } = self;
-        health.successors(state, View { followers, catch_ups, priorities })
+    fn follow_priority(&mut self, state: &mut State) {
+        let may_hand_over =
+            || succession::may_follow_priority(state, &self.membership, &self.upgrade);
+        if let Some(to) = self.priorities.continue_trial(state, may_hand_over) {
+            self.hand_over(Reason::Priority(to), state);
+        }
+    }
+
+    fn hand_over(&mut self, reason: Reason, state: &mut State) {
+        let (succession, view) = self.succession();
+        succession.hand_over(reason, view, state);
+    }
+
+    fn succession(&mut self) -> (&mut Succession, View<'_>) {
+        let Duties { succession, health, disk_space, followers, catch_ups, priorities, .. } = self;
+        (succession, View { health, disk_space, followers, catch_ups, priorities })
     }
 
     /// Updates the routes. The driver calls this after each `Node::drain`, because the core can append a
@@ -346,46 +383,9 @@ impl Duties {
         state: &State,
         reaches: impl Fn(NodeId) -> bool,
     ) -> Duration {
-        let asks = self.versions_at != NEVER && !self.versions.is_blocked(state, reaches);
-        let versions_at = if asks { self.versions_at } else { NEVER };
-        self.deadline_asleep.min(versions_at).min(self.apply_stall.next_deadline())
-    }
-
-    /// Checks whether a leader may add this proposal to its log. On any other node, the check passes: the
-    /// core then refuses the proposal, with an error that names the leader.
-    pub(super) fn admit(
-        &mut self,
-        draft: &mut Draft,
-        state: &mut State,
-    ) -> Result<(), ProposeError> {
-        if !state.leads() {
-            return Ok(());
-        }
-        if state.is_claimed {
-            return Err(ProposeError::NotAdmitted { problem: CLAIMED.to_owned() });
-        }
-        // A leader without a successor is about to stop, so it could not tell the outcome of a further command.
-        if self.leadership.shuts_down() && state.node.transferring().is_none() {
-            return Err(ProposeError::Stopped);
-        }
-        // If the session table is full, the leader refuses a new session here, without an entry. Otherwise each
-        // attempt would become an entry that all nodes store and then refuse, and clients repeat refused
-        // requests. A named command is not refused here, even if the table of names is full: the command may be
-        // a repetition, which must get the stored response.
-        if draft.opens_session() && state.leads_up_to_date() {
-            let time = state.clock.stamp(state.node.term(), state.now);
-            if state.usage.has_no_room_for_a_session(&state.options.session_limits(), time) {
-                return Err(ProposeError::SessionsFull);
-            }
-        }
-        self.versions.admit(draft.needs(), state)?;
-        self.versions.admit_fingerprint(draft, state)?;
-        let bytes = draft.overhead() + draft.encoded().len();
-        self.disk_space.admit(bytes, state, &self.followers).or_else(|full| {
-            self.review_health(state);
-            // During a transfer, the core refuses the command instead, and sends the client to the next leader.
-            state.node.transferring().map(drop).ok_or(full)
-        })
+        let asks = self.upgrade_at != NEVER && !self.upgrade.is_blocked(state, reaches);
+        let upgrade_at = if asks { self.upgrade_at } else { NEVER };
+        self.deadline_asleep.min(upgrade_at).min(self.apply_stall.next_deadline())
     }
 
     pub(super) fn stop(&mut self) {

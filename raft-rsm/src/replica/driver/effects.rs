@@ -183,8 +183,8 @@ impl Driver {
             status.tail_bytes = node.tail_bytes() as u64;
             status.remembered.update(&state.usage, state.log_time());
             status.refused = state.refused;
-            status.version = state.active_version;
-            status.library_version = state.library_version;
+            status.version = state.in_force.machine;
+            status.library_version = state.in_force.library;
             status.transferring = node.transferring();
             status.counters = *node.counters();
             let silent = self.duties.silent_followers();

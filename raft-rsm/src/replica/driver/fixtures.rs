@@ -6,6 +6,8 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use raft_core::{Configuration, Effects, Input, Node, NodeId, Restored, Role};
 
+use super::Stored;
+use super::duties::{Duties, MachineVersions};
 use super::peer_message::PeerMessage;
 use super::state::{Action, State};
 use crate::codec::payload::{Deduplicated, Draft};
@@ -20,9 +22,9 @@ fn node(id: u64) -> Node {
     Node::new(raft_core::Options::new(NodeId(id)), Restored::first_start(voters)).unwrap()
 }
 
-/// Node 1 of three voters, before any election. Its machine has version 1.
+/// Node 1 of three voters, before any election.
 pub(crate) fn follower() -> State {
-    State::new(node(1), Options::new(NodeId(1)), 1, Duration::ZERO)
+    State::new(node(1), Options::new(NodeId(1)), Duration::ZERO)
 }
 
 /// Node 1 of three voters. It leads, and has applied its whole log.
@@ -43,6 +45,18 @@ pub(crate) fn leader_with_followers() -> (State, Vec<Node>) {
     state.applied = state.node.commit();
     state.queued = state.node.commit();
     (state, others)
+}
+
+/// The duties of a machine with version 1. `listed` holds the nodes of the connector, if there is one.
+pub(crate) fn duties(state: &mut State, listed: Option<Vec<NodeId>>) -> Duties {
+    let machine = MachineVersions {
+        latest: 1,
+        offered: 1,
+        dated: Box::default(),
+        migrations: None,
+        has_database: false,
+    };
+    Duties::new(state, &Stored::default(), None, machine, listed, 0)
 }
 
 /// Finishes all writes and delivers all messages, until no node has an effect.

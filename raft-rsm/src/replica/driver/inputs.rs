@@ -87,25 +87,13 @@ impl Driver {
         Ok(())
     }
 
-    /// Tells the core the time, and logs the reason if this ends the node's leadership.
     fn tick(&mut self) {
         let state = &mut self.state;
         let led = state.leads();
         let was_transferring = state.node.transferring().is_some();
         state.node.step(Input::Tick(state.now));
-        let node = state.node.id();
-        if let Some(to) = state.node.transferring().filter(|_| !was_transferring) {
-            tracing::warn!(%node, %to, "a write to the disk takes longer than the election timeout; transferring leadership");
-        } else if led && !state.leads() {
-            let waited = state.writing_since.map(|since| state.now.saturating_sub(since));
-            match waited.filter(|waited| *waited >= state.options.core.write_stall_max) {
-                Some(waited) => {
-                    tracing::warn!(%node, ?waited, "a write to the disk hangs; stepping down")
-                }
-                None => {
-                    tracing::warn!(%node, "no majority has answered for an election timeout; stepping down")
-                }
-            }
+        if led {
+            self.duties.leader_ticked(was_transferring, state);
         }
     }
 
@@ -154,7 +142,7 @@ impl Driver {
                 }
                 duties.set_database_full(is_full, state);
             }
-            Report::MigrationsTried(result) => state.end_trial(result),
+            Report::MigrationsTried(result) => duties.migrations_tried(result, state),
             Report::Stop(reason) => return Err(reason),
         }
         Ok(())
@@ -164,15 +152,15 @@ impl Driver {
         let Summary { time, has_new_time, due, usage, version, library_version, skipped: _ } =
             summary;
         let state = &mut self.state;
-        if version > state.active_version {
+        if version > state.in_force.machine {
             tracing::info!(node = %state.node.id(), version, "a version of the state machine is in force");
         }
-        if library_version > state.library_version {
+        if library_version > state.in_force.library {
             tracing::info!(node = %state.node.id(), version = library_version, "a version of the library is in force");
         }
         state.usage = usage;
-        state.active_version = version;
-        state.library_version = library_version;
+        state.in_force.machine = version;
+        state.in_force.library = library_version;
         if has_new_time {
             state.clock.time_applied(time);
         }
@@ -232,7 +220,7 @@ impl Driver {
             Completion::AskFollowers(respond) => {
                 drop(respond.send(duties.follower_statuses(state)))
             }
-            Completion::Claimed => state.is_claimed = true,
+            Completion::Claimed => duties.set_claimed(),
             Completion::NoReplica(host) => duties.host_lacks_replica(host, state),
             Completion::Stop(StopReason::Shutdown) => {
                 self.propose_all();

@@ -7,19 +7,17 @@
 //!   small batches would soon reach that limit, and the leader could send nothing for the rest of the round
 //!   trip.
 //! - Large commands let short ones overtake them (`proposals/large.rs`).
-//! - A new cluster accepts no command until it is founded, and a new leader none until it has loaded the
-//!   replicated state. A leader also holds commands while it tries a migration (`State::holds_commands`).
-//! - If the state machine has a database, a new cluster's first commands wait briefly until a state machine
-//!   version is in force (`State::lacks_rules`).
+//! - The gate holds them (`duties/gate.rs`).
 
 mod large;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft_core::{LogIndex, Term};
+use raft_core::LogIndex;
 
 use self::large::LargeCommands;
+use super::duties::{Duties, Hold};
 use super::state::State;
 use crate::codec::payload::{Draft, UnusedBytes};
 use crate::error::ProposeError;
@@ -27,11 +25,6 @@ use crate::replica::responder::Proposer;
 
 /// The size limit of a batch, in bytes. A larger batch would not lower the cost per byte.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-
-/// While [`State::lacks_rules`] is true, proposals wait for at most this time in each term. The wait needs a
-/// limit, because a state machine version is put in force only when all members are up, and some member might
-/// never start.
-const RULES_WAIT_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct Proposal {
     pub(super) draft: Draft,
@@ -51,10 +44,6 @@ pub(super) struct Proposals {
     /// The last index of each recent batch that may be uncommitted, oldest first.
     batch_ends: VecDeque<LogIndex>,
     large: LargeCommands<Proposal>,
-    /// The latest term in which proposals have waited because of [`State::lacks_rules`].
-    rules_wait_term: Term,
-    /// When that wait ends.
-    rules_wait_until: Duration,
     unused: UnusedBytes,
     /// How many bytes the last popped proposal occupied in a shared buffer.
     shared_bytes: usize,
@@ -65,19 +54,19 @@ impl Proposals {
         self.batch.len() + self.large.len()
     }
 
-    pub(super) fn push(&mut self, draft: Draft, respond: Proposer, state: &mut State) {
+    pub(super) fn push(
+        &mut self,
+        draft: Draft,
+        respond: Proposer,
+        duties: &mut Duties,
+        state: &mut State,
+    ) {
         let proposal = Proposal { draft, respond, arrived_at: state.now };
         let bytes = proposal.draft.encoded().len();
-        if state.lacks_rules() && self.rules_wait_term != state.node.term() {
-            self.rules_wait_term = state.node.term();
-            self.rules_wait_until = state.after(RULES_WAIT_MAX);
-        }
-        if state.holds_commands() {
-            // The proposals wait here, where the core's limit on proposed bytes does not apply. So the batch
-            // needs a limit of its own.
-            let bytes_max = state.options.requests_pending_bytes_max;
-            if !self.batch.is_empty() && self.batch_bytes + bytes > bytes_max {
-                return self.refuse(proposal, state);
+        duties.command_arrived(state);
+        if let Some(hold) = duties.hold(state) {
+            if !self.batch.is_empty() && self.batch_bytes + bytes > Hold::bytes_max(state) {
+                return self.refuse(proposal, duties.refuse_held(hold, state));
             }
         } else if let Some(large_bytes) = state.options.large_command_bytes {
             if bytes >= large_bytes {
@@ -93,38 +82,37 @@ impl Proposals {
         self.batch.push_back(proposal);
     }
 
-    fn refuse(&mut self, mut proposal: Proposal, state: &mut State) {
+    fn refuse(&mut self, mut proposal: Proposal, error: ProposeError) {
         let shared_bytes = self.unused.prepare(&mut proposal.draft);
         self.unused.count(shared_bytes, false);
-        state.refused.requests += 1;
-        proposal.respond.fail(ProposeError::Busy);
+        proposal.respond.fail(error);
     }
 
     /// Returns whether the batch is due. Refuses proposals that the leader has held for too long.
-    pub(super) fn release_short(&mut self, state: &mut State) -> bool {
-        while state.holds_commands()
-            && self.batch_deadline(state) <= state.now
+    pub(super) fn release_short(&mut self, duties: &mut Duties, state: &mut State) -> bool {
+        while let Some(hold) = duties.hold(state)
+            && self.batch_deadline(duties, state) <= state.now
             && let Some(late) = self.batch.pop_front()
         {
             self.batch_bytes -= late.draft.overhead() + late.draft.encoded().len();
-            self.refuse(late, state);
+            self.refuse(late, duties.refuse_held(hold, state));
         }
-        self.batch_deadline(state) <= state.now
+        self.batch_deadline(duties, state) <= state.now
     }
 
     /// Adds the large commands that are due to the batch. Returns whether the driver must pass the batch to
     /// the core now.
-    pub(super) fn release_large(&mut self, state: &State) -> bool {
+    pub(super) fn release_large(&mut self, duties: &Duties, state: &State) -> bool {
         let due = self.large.take_due(state.applied, state.node.last().index, state.now);
         let is_due = !due.is_empty();
         due.into_iter().for_each(|proposal| self.add_to_batch(proposal));
-        is_due && !state.holds_commands()
+        is_due && duties.hold(state).is_none()
     }
 
     /// Adds all large commands to the batch. Returns whether the driver may pass the batch to the core.
-    pub(super) fn release_all(&mut self, state: &State) -> bool {
+    pub(super) fn release_all(&mut self, duties: &Duties, state: &State) -> bool {
         self.large.take_all().into_iter().for_each(|proposal| self.add_to_batch(proposal));
-        !state.holds_commands()
+        duties.hold(state).is_none()
     }
 
     /// Returns the next proposal of the batch. The caller must then report to [`Proposals::count`] whether
@@ -164,12 +152,12 @@ impl Proposals {
             && state.leads()
     }
 
-    fn batch_deadline(&self, state: &State) -> Duration {
+    fn batch_deadline(&self, duties: &Duties, state: &State) -> Duration {
         let Some(first) = self.batch.front() else { return Duration::MAX };
-        if state.holds_commands() {
-            first.arrived_at.saturating_add(state.options.request_timeout)
-        } else if state.lacks_rules() && state.now < self.rules_wait_until {
-            self.rules_wait_until
+        if duties.hold(state).is_some() {
+            first.arrived_at.saturating_add(Hold::wait_max(state))
+        } else if let Some(until) = duties.awaits_first_version_until(state) {
+            until
         } else if (state.writing_since.is_some() || self.has_many_uncommitted(state))
             && self.batch_bytes < BATCH_BYTES_MAX
         {
@@ -179,8 +167,8 @@ impl Proposals {
         }
     }
 
-    pub(super) fn next_deadline(&self, state: &State) -> Duration {
-        self.batch_deadline(state).min(self.large.next_deadline())
+    pub(super) fn next_deadline(&self, duties: &Duties, state: &State) -> Duration {
+        self.batch_deadline(duties, state).min(self.large.next_deadline())
     }
 
     pub(super) fn shrink(&mut self) {
@@ -213,7 +201,7 @@ mod tests {
         state: &mut State,
     ) -> Receipt<Value, ProposeError> {
         let (caller, receipt) = caller();
-        proposals.push(command(bytes), Proposer::Command(caller), state);
+        proposals.push(command(bytes), Proposer::Command(caller), &mut duties(state, None), state);
         receipt
     }
 
@@ -225,15 +213,19 @@ mod tests {
     fn batch_waits_during_a_write_until_it_is_late_or_large() {
         let mut proposals = Proposals::default();
         let mut state = leader();
+        let mut duties = duties(&mut state, None);
         push(&mut proposals, 1, &mut state);
-        assert!(proposals.release_short(&mut state));
+        assert!(proposals.release_short(&mut duties, &mut state));
         assert_eq!(pop_all(&mut proposals, &state), [1]);
         state.writing_since = Some(state.now);
         push(&mut proposals, 2, &mut state);
-        assert!(!proposals.release_short(&mut state));
-        assert_eq!(proposals.next_deadline(&state), state.after(state.options.batch_delay_max));
+        assert!(!proposals.release_short(&mut duties, &mut state));
+        assert_eq!(
+            proposals.next_deadline(&duties, &state),
+            state.after(state.options.batch_delay_max)
+        );
         push(&mut proposals, BATCH_BYTES_MAX, &mut state);
-        assert!(proposals.release_short(&mut state));
+        assert!(proposals.release_short(&mut duties, &mut state));
     }
 
     #[test]
@@ -244,13 +236,14 @@ mod tests {
         {
             let mut proposals = Proposals::default();
             let mut state = leader();
+            let mut duties = duties(&mut state, None);
             let term = state.up_to_date_in.take();
-            state.library_version = library_version;
+            state.in_force.library = library_version;
             state.is_machine_behind = is_machine_behind;
             let _receipt = push(&mut proposals, 1, &mut state);
-            assert_eq!(proposals.release_short(&mut state), !holds);
+            assert_eq!(proposals.release_short(&mut duties, &mut state), !holds);
             state.up_to_date_in = term;
-            assert!(proposals.release_short(&mut state));
+            assert!(proposals.release_short(&mut duties, &mut state));
         }
     }
 
@@ -258,6 +251,7 @@ mod tests {
     fn proposals_during_a_founding_are_limited_in_bytes_and_time() {
         let mut proposals = Proposals::default();
         let mut state = leader();
+        let mut duties = duties(&mut state, None);
         state.is_founded = false;
         state.options_mut().requests_pending_bytes_max = 1000;
         let mut late = push(&mut proposals, 600, &mut state);
@@ -265,14 +259,17 @@ mod tests {
         state.now += SECOND;
         let _kept = push(&mut proposals, 300, &mut state);
         assert_eq!(push(&mut proposals, 200, &mut state).error(), Some(ProposeError::Busy));
-        assert!(!proposals.release_short(&mut state) && !proposals.release_all(&state));
-        assert_eq!(proposals.next_deadline(&state), late_at);
+        assert!(
+            !proposals.release_short(&mut duties, &mut state)
+                && !proposals.release_all(&duties, &state)
+        );
+        assert_eq!(proposals.next_deadline(&duties, &state), late_at);
         state.now = late_at;
-        assert!(!proposals.release_short(&mut state));
+        assert!(!proposals.release_short(&mut duties, &mut state));
         assert_eq!((late.error(), state.refused.requests), (Some(ProposeError::Busy), 2));
         let _fits_now = push(&mut proposals, 500, &mut state);
         state.is_founded = true;
-        assert!(proposals.release_short(&mut state));
+        assert!(proposals.release_short(&mut duties, &mut state));
         assert_eq!(pop_all(&mut proposals, &state), [300, 500]);
         state.is_founded = false;
         assert!(

@@ -6,9 +6,8 @@ use std::mem;
 use super::Driver;
 use super::callers::Swept;
 use super::proposals::Proposal;
-use super::state::State;
 use crate::consistency::Consistency;
-use crate::error::{ConfirmError, ProposeError, QueryError};
+use crate::error::{ConfirmError, QueryError};
 use crate::replica::applier::{Query, Work};
 use crate::replica::request::{ConfirmCaller, Request};
 use crate::replica::responder::Form;
@@ -43,7 +42,7 @@ impl Driver {
             match request {
                 Request::Propose { draft, respond } => {
                     proposals += 1;
-                    self.proposals.push(draft, respond, state);
+                    self.proposals.push(draft, respond, duties, state);
                 }
                 Request::Query { query, consistency, wait, seen, len_bytes, respond } => {
                     state.lone_writes.read_arrived(state.now);
@@ -94,11 +93,11 @@ impl Driver {
     }
 
     fn propose_due(&mut self) {
-        if self.proposals.release_short(&mut self.state) {
+        if self.proposals.release_short(&mut self.duties, &mut self.state) {
             self.propose_batch();
         }
         if self.state.options.large_command_bytes.is_some()
-            && self.proposals.release_large(&self.state)
+            && self.proposals.release_large(&self.duties, &self.state)
         {
             self.propose_batch();
         }
@@ -106,27 +105,18 @@ impl Driver {
 
     /// Passes all delayed proposals to the core, so that the next request cannot overtake them.
     pub(super) fn propose_all(&mut self) {
-        if self.proposals.release_all(&self.state) {
+        if self.proposals.release_all(&self.duties, &self.state) {
             self.propose_batch();
         }
     }
 
     fn propose_batch(&mut self) {
-        while let Some(Proposal { mut draft, respond, arrived_at }) =
-            self.proposals.pop(&self.state)
-        {
+        while let Some(Proposal { draft, respond, arrived_at }) = self.proposals.pop(&self.state) {
             let state = &mut self.state;
-            let duties = &mut self.duties;
-            let admitted = duties.admit(&mut draft, state);
-            let overhead = draft.overhead();
-            let bytes = draft.overhead() + draft.encoded().len();
-            let result = admitted.and_then(|()| {
-                state.propose(draft).map_err(|error| convert(error, overhead, state))
-            });
+            let result = self.duties.append(draft, state);
             self.proposals.count(result.is_ok());
             match result {
                 Ok(id) => {
-                    duties.command_accepted(bytes);
                     self.meter.proposed(id.index, arrived_at);
                     self.callers.add_proposal(id, respond, state);
                 }
@@ -197,28 +187,5 @@ impl Driver {
             }
         };
         self.callers.queries.fail(queries, &error);
-    }
-}
-
-/// Converts an error of the core. The sizes in the core's error include the command's header, which the
-/// caller never sees. So the header's size in bytes, `overhead`, is subtracted from them.
-fn convert(error: raft_core::ProposeError, overhead: usize, state: &mut State) -> ProposeError {
-    match error {
-        raft_core::ProposeError::NotLeader { leader } => ProposeError::NotLeader { leader },
-        // The client is sent to the target of the transfer, which will lead in a moment. If the
-        // transfer fails, this node accepts proposals again.
-        raft_core::ProposeError::Transferring { to } => {
-            ProposeError::NotLeader { leader: Some(to) }
-        }
-        raft_core::ProposeError::TooLarge { len, max } => ProposeError::TooLarge {
-            len: len.saturating_sub(overhead),
-            max: max.saturating_sub(overhead),
-        },
-        // Later versions of the core may have other reasons to refuse a proposal. A refused
-        // proposal has no effect in any case.
-        raft_core::ProposeError::Busy | _ => {
-            state.refused.requests += 1;
-            ProposeError::Busy
-        }
     }
 }

@@ -18,7 +18,7 @@
 use raft_core::{AppendOutcome, Configuration, Message, NodeId, Role, Term};
 
 use super::Driver;
-use super::state::State;
+use super::state::{State, VersionsInForce};
 
 /// The values that even routine inputs can change. Whenever one of these values changes, the duties must run.
 #[derive(Debug, PartialEq)]
@@ -30,8 +30,7 @@ pub(super) struct Facts {
     configuration_is_committed: bool,
     has_forgetful: bool,
     up_to_date_in: Option<Term>,
-    active_version: u32,
-    library_version: u32,
+    in_force: VersionsInForce,
     is_founded: bool,
     has_files: bool,
     commit_waits: bool,
@@ -54,8 +53,7 @@ impl Facts {
             configuration_is_committed: node.configuration_is_committed(),
             has_forgetful: node.forgetful().next().is_some(),
             up_to_date_in: state.up_to_date_in,
-            active_version: state.active_version,
-            library_version: state.library_version,
+            in_force: state.in_force,
             is_founded: state.is_founded,
             has_files: state.has_files,
             commit_waits,

@@ -1,7 +1,6 @@
 //! The state that all parts of the driver see, and the actions that they can request.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +10,7 @@ use super::date_clock::DateClock;
 use super::hosting::Settings;
 use super::log_clock::LogClock;
 use super::lone_writes::LoneWrites;
-use super::migration_trial::Trial;
-use super::peer_message::{PeerMessage, SupportedVersions};
+use super::peer_message::PeerMessage;
 use crate::codec::payload::Draft;
 use crate::options::Options;
 use crate::replica::applier::Work;
@@ -48,29 +46,14 @@ pub(crate) struct State {
     pub(super) fencing_number: u64,
     /// How full the tables of client sessions and command names are at `applied`.
     pub(super) usage: TableUsage,
-    /// The active version of the state machine at `applied`.
-    pub(super) active_version: u32,
-    /// The state machine version that this node offers. The options may cap it below the machine's own version.
-    pub(super) own_version: u32,
-    /// The version of the library that is in force at `applied`.
-    pub(super) library_version: u32,
+    /// The versions that are in force at `applied`.
+    pub(super) in_force: VersionsInForce,
     pub(super) clock: LogClock,
     pub(super) date: DateClock,
-    /// Whether the first commands of a new cluster wait briefly until the version of the library is in force.
-    /// The commands of a database may need features of that version, such as the date.
-    pub(super) awaits_rules: bool,
-    /// The result of [`crate::Database::dated_versions`].
-    pub(super) dated_versions: Box<[u32]>,
-    /// The value of [`SupportedVersions::migrations`]. If it is set, a version comes into force only after a trial.
-    pub(super) migrations: Option<NonZeroU16>,
-    /// The trial of migrations that is under way at this node, or that has failed here.
-    pub(super) trial: Option<Box<Trial>>,
     /// Whether the cluster can be distinguished from another one with the same id: see `duties/identity_check.rs`.
     pub(super) is_founded: bool,
     /// Whether the machine restores its state, hangs or lags: see `duties/health.rs`.
     pub(super) is_machine_behind: bool,
-    /// Whether the node has founded this cluster by mistake: see `start/auto/claims.rs`.
-    pub(super) is_claimed: bool,
     /// Whether [`crate::Storage::check`] has any files to check.
     pub(super) has_files: bool,
     /// The latest decisions of the host. A single node keeps [`Settings::SINGLE_NODE`].
@@ -78,6 +61,13 @@ pub(crate) struct State {
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
     pub(super) actions: Vec<Action>,
+}
+
+/// `duties/upgrade.rs` decides when these versions rise.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) struct VersionsInForce {
+    pub(super) machine: u32,
+    pub(super) library: u32,
 }
 
 /// A side effect that a part of the driver requests, as opposed to an effect that the core requests.
@@ -113,14 +103,10 @@ pub(super) enum Action {
 }
 
 impl State {
-    pub(super) fn new(node: Node, mut options: Options, own_version: u32, now: Duration) -> State {
+    pub(super) fn new(node: Node, mut options: Options, now: Duration) -> State {
         State {
             clock: LogClock::new(&options.core),
             date: DateClock::default(),
-            awaits_rules: false,
-            dated_versions: Box::default(),
-            migrations: None,
-            trial: None,
             node,
             priority: std::mem::take(&mut options.priority),
             options: Arc::new(options),
@@ -133,12 +119,9 @@ impl State {
             up_to_date_in: None,
             fencing_number: 0,
             usage: TableUsage::default(),
-            active_version: versions::UNKNOWN,
-            own_version,
-            library_version: 0,
+            in_force: VersionsInForce { machine: versions::UNKNOWN, library: 0 },
             is_founded: true,
             is_machine_behind: false,
-            is_claimed: false,
             has_files: true,
             settings: Settings::SINGLE_NODE,
             refused: Refused::default(),
@@ -149,27 +132,6 @@ impl State {
     /// Returns whether this node is a leader that is no longer a voter in its latest configuration.
     pub(super) fn is_retiring(&self) -> bool {
         self.leads() && !self.node.configuration().is_voter(self.node.id())
-    }
-
-    /// Returns the versions that this node offers. If the node keeps the cluster at an older library version,
-    /// entries might lack a date. The node then offers only the state machine versions before the first
-    /// version whose migration needs a date. After a failed trial, the node offers no new version.
-    pub(super) fn program(&self) -> SupportedVersions {
-        let holds_library_back = self.options.holds_library_back();
-        let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
-        let withheld =
-            self.dated_versions.iter().find(|it| lacks_dates && **it > self.active_version);
-        let machine = withheld.map_or(self.own_version, |it| self.own_version.min(it - 1));
-        let program = SupportedVersions {
-            machine,
-            library: versions::LIBRARY,
-            holds_library_back,
-            migrations: self.migrations,
-        };
-        match self.trial_withholds_versions() {
-            true => program.held_at(self.active_version),
-            false => program,
-        }
     }
 
     #[cfg(test)]
@@ -217,24 +179,9 @@ impl State {
         }
     }
 
-    /// Whether this node leads a new cluster that must not accept commands yet. The incarnations of the
-    /// voters must be committed first. Without these incarnations, a node that has stored a command could not
-    /// tell its own cluster from another one with the same id.
+    /// Whether this node leads a new cluster that has not committed the incarnations of its voters yet.
     pub(super) fn is_founding(&self) -> bool {
         !self.is_founded && self.leads()
-    }
-
-    /// Whether this node leads, but must not add commands to its log yet.
-    ///
-    /// A new leader may have to load the replicated state first. Until then it does not know the version of
-    /// the library, which decides whether an entry carries the date. A command without one would get the date
-    /// of the entry before it, which may be days old. The version only grows, so a leader that has seen the
-    /// latest one need not wait, unless its machine is far behind.
-    pub(super) fn holds_commands(&self) -> bool {
-        let may_be_loading = self.is_machine_behind || self.library_version < versions::LIBRARY;
-        self.is_founding()
-            || self.tries_migrations()
-            || (may_be_loading && self.leads() && !self.leads_up_to_date())
     }
 
     /// Whether the core holds back entries that the applier could apply.
@@ -289,11 +236,6 @@ impl State {
         let has_room =
             draft.payload().len() + size_of::<u64>() <= self.options.core.limits.command_bytes_max;
         has_room
-            && (self.library_version >= versions::LIBRARY_WITH_DATES || draft.activates_library())
-    }
-
-    /// Returns whether `awaits_rules` is set, this node leads, and no state machine version is in force yet.
-    pub(super) fn lacks_rules(&self) -> bool {
-        self.awaits_rules && self.active_version == versions::UNKNOWN && self.leads()
+            && (self.in_force.library >= versions::LIBRARY_WITH_DATES || draft.activates_library())
     }
 }

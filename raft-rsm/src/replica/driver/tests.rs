@@ -274,7 +274,7 @@ fn leader_after_start_check(event: fn(&mut Harness)) -> Option<NodeId> {
     harness.pass(Duration::ZERO);
     let driver = harness.driver();
     let listed = Some(Vec::new());
-    driver.duties = Duties::new(&mut driver.state, &Stored::default(), None, 1, listed, 0);
+    driver.duties = fixtures::duties(&mut driver.state, listed);
     driver.intake().deliver(Packet::Raft(Envelope {
         from: NodeId(2),
         incarnation: Incarnation(0),

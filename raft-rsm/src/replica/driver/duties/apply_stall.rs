@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use raft_core::{LogIndex, NodeId, Term};
+use raft_core::{LogIndex, Term};
 
 use super::NEVER;
 use super::snapshots::Snapshots;
@@ -112,36 +112,24 @@ impl ApplyStall {
         current.lead.filter(|_| self.leads).map_or(late_at, |(_, at)| at.min(late_at))
     }
 
-    /// Checks whether the state machine has stalled. `completed` is the last entry that the applier has
-    /// applied. `successor` returns a voter that can serve. The result says whether the status or the core
-    /// may have changed.
+    /// `completed` is the last entry that the applier has applied. Returns the entry that the machine is applying,
+    /// if this leader has waited long enough for it.
     pub(super) fn run(
         &mut self,
-        state: &mut State,
+        state: &State,
         completed: LogIndex,
         snapshots: &Snapshots,
-        successor: impl FnOnce(&State) -> Option<NodeId>,
-    ) -> bool {
-        let was_late = self.is_late();
+    ) -> Option<LogIndex> {
         let completed = state.applied.max(completed);
         let is_applying = state.applied < state.queued && !snapshots.is_restoring();
         let leads = state.leads().then(|| state.node.term());
         let Stalled { is_news, transfers_leadership } =
             self.observe(is_applying.then_some(completed), leads, state.now);
-        let node = state.node.id();
         let index = completed.next();
-        if transfers_leadership
-            && let Some(to) = successor(state)
-            && state.node.transfer_leadership(Some(to)).is_ok()
-        {
-            tracing::warn!(
-                %node, %index, %to,
-                "the state machine takes too long for this entry; transferring leadership"
-            );
-        } else if is_news {
-            tracing::warn!(%node, %index, "the state machine takes too long for this entry");
+        if is_news {
+            tracing::warn!(node = %state.node.id(), %index, "the state machine takes too long for this entry");
         }
-        transfers_leadership || was_late != self.is_late()
+        transfers_leadership.then_some(index)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Watches the free space on the disks, so that a leader refuses commands before a write fails.
 //!
-//! A node with a full disk tells the other members. `health.rs` decides whether a leader with a full disk
+//! A node with a full disk tells the other members. `succession.rs` decides whether a leader with a full disk
 //! hands over.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,6 @@ use raft_core::{Entry, Member, NodeId};
 
 use super::NEVER;
 use super::followers::Followers;
-use crate::error::ProposeError;
 use crate::options::Options;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
@@ -185,18 +184,14 @@ impl DiskSpace {
         expires_at
     }
 
-    /// On a leader, refuses a command that does not fit on this node's disk. Also refuses the command if too
-    /// few voters have room to commit it.
-    pub(super) fn admit(
+    /// Returns whether this leader and a majority of the voters have room for a command. If the command does not
+    /// fit here, the disk counts as full from now on.
+    pub(super) fn has_room(
         &mut self,
         command_bytes: usize,
         state: &mut State,
         followers: &Followers,
-    ) -> Result<(), ProposeError> {
-        if command_bytes > state.options.core.limits.command_bytes_max {
-            // The core refuses this command as too large, which is a more useful error than `DiskFull`.
-            return Ok(());
-        }
+    ) -> bool {
         self.follow_shared_room();
         if self.is_full && self.claim.is_some() {
             // Another replica may have freed the room.
@@ -207,9 +202,7 @@ impl DiskSpace {
             self.wanted_bytes = wanted_bytes;
             self.run(state);
         }
-        let fits = !self.is_full
-            && (self.full_peers.is_empty() || self.quorum_has_space(state, followers));
-        if fits { Ok(()) } else { Err(ProposeError::DiskFull) }
+        !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state, followers))
     }
 
     pub(super) fn full_peers(&self) -> impl Iterator<Item = NodeId> {
@@ -240,10 +233,7 @@ mod tests {
     fn disk_is_full_until_the_refused_command_fits() {
         let mut disk = DiskSpace::new(Some(1000));
         let mut state = leader();
-        assert_eq!(
-            disk.admit(2000, &mut state, &Followers::default()),
-            Err(ProposeError::DiskFull)
-        );
+        assert!(!disk.has_room(2000, &mut state, &Followers::default()));
         assert_eq!(sent(&mut state), [2, 3].map(|to| (to, PeerMessage::DiskFull(true))));
         disk.measured(Some(2000), &mut state);
         assert!(disk.is_full());
@@ -256,11 +246,11 @@ mod tests {
         let mut disk = DiskSpace::new(None);
         let mut state = leader();
         disk.heard_of_disk(NodeId(2), true, &state);
-        assert_eq!(disk.admit(1, &mut state, &Followers::default()), Ok(()));
+        assert!(disk.has_room(1, &mut state, &Followers::default()));
         disk.heard_of_disk(NodeId(3), true, &state);
-        assert_eq!(disk.admit(1, &mut state, &Followers::default()), Err(ProposeError::DiskFull));
+        assert!(!disk.has_room(1, &mut state, &Followers::default()));
         state.now = disk.run(&mut state);
         assert_eq!(disk.run(&mut state), NEVER);
-        assert_eq!(disk.admit(1, &mut state, &Followers::default()), Ok(()));
+        assert!(disk.has_room(1, &mut state, &Followers::default()));
     }
 }

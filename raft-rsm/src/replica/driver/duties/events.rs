@@ -10,6 +10,7 @@ use raft_core::{
 };
 
 use super::Duties;
+use super::succession::{self, Reason};
 use crate::codec::state::UnfitState;
 use crate::error::{MembershipError, StopReason};
 use crate::membership::MembershipChange;
@@ -119,13 +120,13 @@ impl Duties {
             }
             PeerMessage::Checksum(_) => state.refused.packets_senseless += 1,
             PeerMessage::VersionQuestion { knows_programs } => {
-                let own = state.program();
+                let own = self.upgrade.offer(state);
                 let told =
                     if knows_programs { own } else { SupportedVersions::released(own.machine) };
                 state.send(from, PeerMessage::VersionAnswer(told));
             }
             PeerMessage::VersionAnswer(program) if is_member => {
-                self.versions.heard(from, state.covered_by_trial(program));
+                self.upgrade.heard(from, program, state);
                 self.membership.heard_version(from, program, state.now);
             }
             PeerMessage::VersionAnswer(_) => {}
@@ -134,9 +135,9 @@ impl Duties {
             }
             PeerMessage::Offer { priority } => {
                 let since = hosting.and_then(|it| it.in_contact_since(from));
-                self.priorities.take_offer(from, priority, since, state, &self.membership);
+                self.offer_arrived(from, priority, since, state);
             }
-            PeerMessage::Chosen if is_member => self.priorities.take_choice(state),
+            PeerMessage::Chosen if is_member => self.succession.chosen_by_operator(state),
             PeerMessage::Chosen => {}
             // This message concerns only the core: see `inputs.rs`.
             PeerMessage::Resend => {}
@@ -149,6 +150,18 @@ impl Duties {
             PeerMessage::Impaired(_) => {}
         }
         Ok(())
+    }
+
+    pub(super) fn offer_arrived(
+        &mut self,
+        from: NodeId,
+        priority: u32,
+        in_contact_since: Option<Duration>,
+        state: &mut State,
+    ) {
+        let may_hand_over = !self.succession.ignores_priorities(state)
+            && succession::may_follow_priority(state, &self.membership, &self.upgrade);
+        self.priorities.take_offer(from, priority, in_contact_since, state, may_hand_over);
     }
 
     pub(crate) fn peer_disconnected(&mut self, peer: NodeId, state: &State) {
@@ -214,6 +227,10 @@ impl Duties {
         self.divergence.take_own(point, state)
     }
 
+    pub(crate) fn migrations_tried(&mut self, result: Result<(), String>, state: &State) {
+        self.upgrade.trial_ended(result, state);
+    }
+
     pub(crate) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &mut State) {
         self.divergence.restored(last.index);
         self.snapshots.restored(last, image_bytes, state);
@@ -254,10 +271,6 @@ impl Duties {
 
 /// Requests of callers.
 impl Duties {
-    pub(crate) fn command_accepted(&mut self, bytes: usize) {
-        self.disk_space.accepted(bytes);
-    }
-
     pub(crate) fn change_members(
         &mut self,
         change: MembershipChange,
@@ -290,9 +303,9 @@ impl Duties {
         state: &mut State,
         callers: &mut Callers,
     ) {
-        let mut able = self.successors(state);
-        able.retain(|id| self.health.of(*id).is_none());
-        self.leadership.transfer(to, &able, caller, state, callers);
+        self.update_health(state);
+        let (succession, view) = self.succession();
+        succession.transfer(to, caller, view, state, callers);
     }
 
     /// Returns [`StopReason::Shutdown`] if the node may stop at once.
@@ -301,13 +314,22 @@ impl Duties {
         state: &mut State,
         callers: &Callers,
     ) -> Result<(), StopReason> {
-        let successors = self.successors(state);
-        self.leadership.shut_down(&successors, state, callers)
+        self.update_health(state);
+        if self.shutdown.has_begun() {
+            return Ok(());
+        }
+        self.hand_over(Reason::Shutdown, state);
+        self.shutdown.begin(state, callers)
     }
 }
 
 /// Effects of the core.
 impl Duties {
+    /// Is called after the core has got the time, if the node led before.
+    pub(crate) fn leader_ticked(&self, was_transferring: bool, state: &State) {
+        succession::log_move_of_core(was_transferring, state);
+    }
+
     pub(crate) fn messages_leave(&mut self, messages: &[Envelope]) {
         self.catch_ups.sending(messages);
     }
@@ -351,12 +373,12 @@ impl Duties {
     }
 
     pub(crate) fn contacts_changed(&mut self, state: &State) {
-        self.versions.ask_again(state.now);
+        self.upgrade.ask_again(state.now);
         self.request_review();
     }
 
     pub(crate) fn forget_version_of(&mut self, peer: NodeId) {
-        self.versions.forget(peer);
+        self.upgrade.forget(peer);
     }
 
     pub(crate) fn heard_of_full_disk(&mut self, host: NodeId, state: &State) {

@@ -57,8 +57,7 @@ impl Duties {
         if *status.impaired != *self.health.shown {
             status.impaired = self.health.shown.to_vec();
         }
-        status.version_waits_for = self.versions.awaited(state);
-        state.publish_trial(status);
+        self.upgrade.publish(status, state);
         self.warnings.ever_forgetful().clone_into(&mut status.forgetful);
         self.snapshots.publish(status);
         self.catch_ups.publish(status);

@@ -1,36 +1,24 @@
-//! Knows which members can serve, and decides from this who may lead and which voters may leave.
+//! Knows which members can serve, and decides from this which voters may leave.
 //!
 //! A complete log does not make a node a good leader. Suppose that a follower restarts with a large state. It
 //! acknowledges entries at once, but restores its snapshot for a minute. As the leader, it would commit
 //! commands in this minute, and answer none. So a follower reports its [`Impairment`] to the leader
 //! (`health/reports.rs`). A node of an earlier release reports nothing, and so counts as able to serve.
 //!
-//! Invariants:
-//!
-//! - A leader that cannot serve gives up its role only for a voter that can. So the cluster keeps a leader if
-//!   no voter can serve.
-//! - Leading does not cause the impairments that end a leadership. Otherwise the role would go round in a
-//!   circle. In particular, a leader that lags under its own load keeps its role.
-//! - The removal of a voter that is dead or full is never refused.
+//! Invariant: the removal of a voter that is dead or full is never refused.
 
 mod reports;
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
-use raft_core::{Configuration, LogIndex, NodeId, Replication, Term};
+use raft_core::{Configuration, LogIndex, NodeId, Term};
 
 use self::reports::Reports;
-use super::catch_up::CatchUps;
 use super::disk_space::DiskSpace;
 use super::followers::Followers;
-use super::priorities::Priorities;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 use crate::status::{Impairment, TlsStatus};
-
-/// The number of election timeouts between two attempts of a leader to hand over because of its impairment.
-const TRANSFER_EACH_TIMEOUTS: u32 = 4;
 
 pub(super) struct Health {
     own: Option<Impairment>,
@@ -45,8 +33,6 @@ pub(super) struct Health {
     reports: Reports,
     /// Whether `lag` or `reports` has changed since the last run.
     has_news: bool,
-    /// The earliest time at which this leader hands over because of `own`.
-    transfer_at: Duration,
     /// The value of [`crate::Status::impaired`].
     pub(super) shown: Box<[(NodeId, Impairment)]>,
 }
@@ -56,14 +42,6 @@ pub(super) struct Health {
 pub(super) struct Signs {
     pub(super) restores_snapshot: bool,
     pub(super) machine_hangs: bool,
-}
-
-/// The state of the followers, borrowed from other duties.
-#[derive(Copy, Clone)]
-pub(super) struct View<'a> {
-    pub(super) followers: &'a Followers,
-    pub(super) catch_ups: &'a CatchUps,
-    pub(super) priorities: &'a Priorities,
 }
 
 /// Why a change of the voters must not happen now.
@@ -115,7 +93,6 @@ impl Health {
             told_in: Term(0),
             reports: Reports::default(),
             has_news: false,
-            transfer_at: Duration::ZERO,
             shown: Box::default(),
         }
     }
@@ -231,52 +208,6 @@ impl Health {
         self.shown.iter().find(|(member, _)| *member == id).map(|(_, impairment)| *impairment)
     }
 
-    /// Returns the other voters, the best successor first. A voter that is far behind in the log ranks below an
-    /// impaired one, because a transfer to it would time out.
-    pub(super) fn successors(&self, state: &State, view: View<'_>) -> Vec<NodeId> {
-        let node = &state.node;
-        let mut peers = node.status().peers;
-        let stays = |id| node.configuration().voters().iter().any(|voter| voter.id == id);
-        peers.retain(|peer| stays(peer.id) && node.forgetful().all(|id| id != peer.id));
-        peers.sort_by_key(|peer| {
-            let id = peer.id;
-            let answers = view.followers.answers(id, state);
-            let has_log = peer.replication != Replication::Snapshot && !view.catch_ups.lists(id);
-            let priority = view.priorities.of_ready(id, state);
-            Reverse((answers, has_log, fitness(self.of(id)), priority, peer.matched, id))
-        });
-        peers.into_iter().map(|peer| peer.id).collect()
-    }
-
-    /// Returns the best successor, if that voter is known to be able to serve.
-    pub(super) fn able_successor(&self, state: &State, view: View<'_>) -> Option<NodeId> {
-        let best = self.successors(state, view).first().copied()?;
-        let keeps_up = view.followers.answers(best, state) && !view.catch_ups.lists(best);
-        (keeps_up && self.of(best).is_none()).then_some(best)
-    }
-
-    /// Begins a transfer if this leader cannot serve, and another voter can.
-    pub(super) fn hand_over(&mut self, state: &mut State, disk: &DiskSpace, view: View<'_>) {
-        let Some(own) = self.own.filter(|_| state.leads() && state.now >= self.transfer_at) else {
-            return;
-        };
-        let helps = match own {
-            // If too few voters have room, the next leader would refuse commands too.
-            Impairment::DiskFull => disk.quorum_has_space(state, view.followers),
-            Impairment::Restoring | Impairment::RefusesClients => true,
-            // Only trouble from before this leadership counts here. `apply_stall.rs` handles a later hang.
-            Impairment::Lagging | Impairment::MachineHangs => !state.leads_up_to_date(),
-        };
-        if helps
-            && let Some(to) = self.able_successor(state, view)
-            && state.node.transfer_leadership(Some(to)).is_ok()
-        {
-            let pause = state.election_timeout().saturating_mul(TRANSFER_EACH_TIMEOUTS);
-            self.transfer_at = state.after(pause);
-            tracing::warn!(node = %state.node.id(), %to, "this node {own}; transferring leadership");
-        }
-    }
-
     /// Decides whether this leader may change the voters to those of `target`.
     ///
     /// Commands need a majority with room for their entries, and one voter that can lead. A voter that restores,
@@ -323,16 +254,6 @@ impl Health {
             Some((id, _)) => Objection::WaitFor(*id),
             None => refusal("no voter that can lead"),
         })
-    }
-}
-
-/// Ranks a successor by how soon it will probably answer commands.
-fn fitness(impairment: Option<Impairment>) -> u8 {
-    match impairment {
-        None => 3,
-        Some(Impairment::Lagging | Impairment::RefusesClients) => 2,
-        Some(Impairment::Restoring) => 1,
-        Some(Impairment::DiskFull | Impairment::MachineHangs) => 0,
     }
 }
 

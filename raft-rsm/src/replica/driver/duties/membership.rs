@@ -19,7 +19,7 @@ use self::refusals::Refusals;
 use super::NEVER;
 use super::followers::silence_max;
 use super::health::Objection;
-use super::versions::Versions;
+use super::upgrade::Upgrade;
 use crate::error::MembershipError;
 use crate::membership::MembershipChange;
 use crate::replica::driver::callers::Callers;
@@ -270,7 +270,7 @@ impl Membership {
         &mut self,
         state: &mut State,
         callers: &mut Callers,
-        versions: &Versions,
+        upgrade: &Upgrade,
         judge: Judge<'_>,
     ) -> Duration {
         let lookup_until = self.begin_if_ready(state, callers, judge);
@@ -279,7 +279,7 @@ impl Membership {
         };
         // The leader learns of a new voter's impairment only while that node catches up.
         let is_healthy = judge(target, state).is_ok();
-        match new_voters.run(state, versions, is_healthy) {
+        match new_voters.run(state, upgrade, is_healthy) {
             Ok(ask_at) => lookup_until.min(ask_at),
             Err(problem) => {
                 self.ended(Err(MembershipError::Invalid { problem }), state, callers);
@@ -325,7 +325,7 @@ mod tests {
         let mut membership = Membership::default();
         let mut callers = Callers::default();
         let (mut state, mut others) = leader_with_followers();
-        let versions = Versions::default();
+        let upgrade = Upgrade::default();
         let named = |id| Member::of_incarnation(NodeId(id), Incarnation(id), "");
         // The first configuration names no incarnations, so a learner gets one here.
         let target = Configuration::of_members(
@@ -343,8 +343,8 @@ mod tests {
         assert_eq!(membership.looked_up(), [Member::new(NodeId(4), "")]);
         membership.change(change(), second, &mut state, &mut callers, ANY);
         assert!(matches!(second_receipt.error(), Some(MembershipError::InProgress { .. })));
-        state.now = membership.run(&mut state, &mut callers, &versions, ANY);
-        assert_eq!(membership.run(&mut state, &mut callers, &versions, ANY), NEVER);
+        state.now = membership.run(&mut state, &mut callers, &upgrade, ANY);
+        assert_eq!(membership.run(&mut state, &mut callers, &upgrade, ANY), NEVER);
         assert!(matches!(
             first_receipt.error(),
             Some(MembershipError::NotHeard { id: NodeId(4), .. })

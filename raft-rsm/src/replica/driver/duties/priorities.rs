@@ -1,4 +1,4 @@
-//! Moves the leadership to a healthy voter with a higher [priority](crate::Options::priority).
+//! Finds a healthy voter with a higher [priority](crate::Options::priority) than the leader.
 //!
 //! 1. A healthy follower with a priority sends its leader *offers* (`priorities/offers.rs`).
 //! 2. The leader waits until the offers have arrived without a gap for a while, and the follower has kept up
@@ -7,7 +7,7 @@
 //! 3. In a *trial*, the leader appends an entry, which the follower must store quickly. Without this entry, the
 //!    leader of an idle cluster would not notice that the follower has a slow disk or link. Commands continue
 //!    during a trial.
-//! 4. The leader transfers its leadership.
+//! 4. The leader transfers its leadership (`succession.rs`).
 //!
 //! All times are multiples of the election timeout.
 
@@ -21,12 +21,8 @@ use raft_core::{LogIndex, NodeId};
 use self::attempts::Attempts;
 use self::offers::Offers;
 use super::NEVER;
-use super::membership::Membership;
 use crate::codec::payload::Draft;
 use crate::replica::driver::state::State;
-
-/// For this many election timeouts, a leader that an operator has chosen ignores the priorities.
-const CHOSEN_TIMEOUTS: u32 = 120;
 
 pub(super) struct Priorities {
     offers: Offers,
@@ -34,8 +30,6 @@ pub(super) struct Priorities {
     /// The voters whose offers this leader gets.
     candidates: Vec<Candidate>,
     trial: Option<Box<Trial>>,
-    /// Until this time, this node ignores the priorities, because an operator has chosen it as the leader.
-    chosen_until: Duration,
 }
 
 struct Candidate {
@@ -92,7 +86,6 @@ impl Priorities {
             attempts: Attempts::default(),
             candidates: Vec::new(),
             trial: None,
-            chosen_until: Duration::ZERO,
         }
     }
 
@@ -107,17 +100,11 @@ impl Priorities {
         self.trial.is_some() || (state.priority > 0 && self.offers.machine_lags(state))
     }
 
-    pub(super) fn run(
-        &mut self,
-        state: &mut State,
-        is_impaired: bool,
-        membership: &Membership,
-    ) -> Duration {
+    pub(super) fn run(&mut self, state: &mut State, is_impaired: bool) -> Duration {
         self.attempts.observe(state);
         if !state.leads() {
             self.candidates = Vec::new();
         }
-        self.continue_trial(state, membership);
         self.offers
             .run(state, is_impaired)
             .min(self.trial.as_ref().map_or(NEVER, |trial| trial.until))
@@ -131,7 +118,7 @@ impl Priorities {
         priority: u32,
         in_contact_since: Option<Duration>,
         state: &mut State,
-        membership: &Membership,
+        may_hand_over: bool,
     ) {
         self.candidates.retain(|candidate| candidate.is_offering(state));
         let earlier = self.candidates.extract_if(.., |candidate| candidate.id == id).next();
@@ -149,7 +136,7 @@ impl Priorities {
         }
         let mut candidate = Candidate { id, priority, offered_at: now, steady_since, stored: lag };
         if self.is_turn_of(&candidate, state)
-            && may_hand_over(state, membership)
+            && may_hand_over
             && let Ok(entry) = state.propose(Draft::tick())
         {
             let until = state.after(lag_max(state));
@@ -173,25 +160,31 @@ impl Priorities {
             other.priority > candidate.priority && self.ready_at(other, state) <= soon
         };
         candidate.priority > state.priority
-            && state.now >= ready_at.max(self.chosen_until)
+            && state.now >= ready_at
             && self.trial.is_none()
             && !self.candidates.iter().any(is_better)
     }
 
-    fn continue_trial(&mut self, state: &mut State, membership: &Membership) {
-        let Some(trial) = self.trial.take() else { return };
+    /// Returns the voter that has just passed its trial. Drops the trial unless `may_hand_over` agrees.
+    pub(super) fn continue_trial(
+        &mut self,
+        state: &State,
+        may_hand_over: impl FnOnce() -> bool,
+    ) -> Option<NodeId> {
+        let trial = self.trial.take()?;
         let Trial { to, index, until } = *trial;
-        let node = state.node.id();
-        if !may_hand_over(state, membership) || !self.candidates.iter().any(|it| it.id == to) {
-            return;
+        if !may_hand_over() || !self.candidates.iter().any(|it| it.id == to) {
+            return None;
         }
         if state.now >= until {
-            tracing::warn!(%node, peer = %to, "a voter with a higher priority stores entries too slowly to lead; check its disk and its link");
-        } else if stored_by_voter(to, state) < Some(index) {
-            self.trial = Some(trial);
-        } else if state.node.transfer_leadership(Some(to)).is_ok() {
-            tracing::info!(%node, %to, "a voter has a higher priority; transferring leadership");
+            tracing::warn!(node = %state.node.id(), peer = %to, "a voter with a higher priority stores entries too slowly to lead; check its disk and its link");
+            return None;
         }
+        if stored_by_voter(to, state) < Some(index) {
+            self.trial = Some(trial);
+            return None;
+        }
+        Some(to)
     }
 
     /// Forgets the peer's offers, because the peer may have crashed, or cannot serve. The peer's wait for the
@@ -206,19 +199,6 @@ impl Priorities {
             |it: &&Candidate| it.is_offering(state) && self.ready_at(it, state) <= state.now;
         self.candidates.iter().filter(is_ready).find(|it| it.id == id).map(|it| it.priority)
     }
-
-    pub(super) fn take_choice(&mut self, state: &State) {
-        self.chosen_until = state.after(state.election_timeout().saturating_mul(CHOSEN_TIMEOUTS));
-    }
-}
-
-/// Returns whether this leader may transfer its leadership now. It must not do so during a membership change:
-/// the transfer would abort the change, and the change may be about to remove the target of the transfer.
-fn may_hand_over(state: &State, membership: &Membership) -> bool {
-    state.leadership().is_some()
-        && state.node.transferring().is_none()
-        && !membership.is_changing(state)
-        && !state.tries_migrations()
 }
 
 /// Returns the last entry that `id` has stored, if this node leads and `id` counts as a voter.

@@ -179,7 +179,7 @@ impl Snapshots {
         self.is_applied = self.is_applied_in(&log);
         let node = Situation {
             now,
-            active_version: state.active_version,
+            active_version: state.in_force.machine,
             image_bytes: self.is_applied.then_some(self.image_bytes),
             has_grown: self.compaction.is_due(&log),
             is_awaited: self.location != StateLocation::Folder && sending.live_follower_waits(now),

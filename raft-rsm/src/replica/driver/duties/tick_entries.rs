@@ -101,13 +101,9 @@ impl TickEntries {
     }
 }
 
-/// Returns whether this node leads, and may stamp entries with the log time. During a trial of migrations, a
-/// tick entry would wait for the machine, which would then seem to hang.
+/// Returns whether this node leads, and may stamp entries with the log time.
 fn keeps_time(state: &State) -> bool {
-    state.leads()
-        && !state.is_founding()
-        && !state.tries_migrations()
-        && state.clock.runs_in(state.node.term())
+    state.leads() && !state.is_founding() && state.clock.runs_in(state.node.term())
 }
 
 #[cfg(test)]

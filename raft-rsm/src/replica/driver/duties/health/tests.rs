@@ -1,6 +1,9 @@
 use raft_core::{Incarnation, Node};
 
 use super::*;
+use crate::replica::driver::duties::catch_up::CatchUps;
+use crate::replica::driver::duties::priorities::Priorities;
+use crate::replica::driver::duties::succession::{Reason, Succession, View};
 use crate::replica::driver::fixtures::*;
 
 const RESTORES: Signs = Signs { restores_snapshot: true, machine_hangs: false };
@@ -14,6 +17,7 @@ struct Stand {
     followers: Followers,
     catch_ups: CatchUps,
     priorities: Priorities,
+    succession: Succession,
     signs: Signs,
 }
 
@@ -29,6 +33,7 @@ impl Stand {
             disk: DiskSpace::new(None),
             followers: Followers::default(),
             catch_ups: CatchUps::default(),
+            succession: Succession::default(),
             signs: Signs::default(),
         };
         stand.followers.run(&stand.state);
@@ -55,17 +60,23 @@ impl Stand {
 
     /// Returns the target of a transfer.
     fn run(&mut self) -> Option<u64> {
-        let Stand { health, state, disk, followers, catch_ups, priorities, signs, .. } = self;
+        let Stand {
+            health, state, disk, followers, catch_ups, priorities, succession, signs, ..
+        } = self;
         disk.run(state);
         health.run(state, *signs, disk);
-        health.hand_over(state, disk, View { followers, catch_ups, priorities });
+        if let Some(own) = health.own() {
+            let view = View { health, disk_space: disk, followers, catch_ups, priorities };
+            succession.hand_over(Reason::Impaired(own), view, state);
+        }
         state.node.transferring().map(|to| to.0)
     }
 
     fn successors(&mut self) -> Vec<u64> {
         self.run();
-        let Stand { health, state, followers, catch_ups, priorities, .. } = self;
-        let successors = health.successors(state, View { followers, catch_ups, priorities });
+        let Stand { health, state, disk, followers, catch_ups, priorities, .. } = self;
+        let successors =
+            View { health, disk_space: disk, followers, catch_ups, priorities }.successors(state);
         successors.into_iter().map(|id| id.0).collect()
     }
 
@@ -134,9 +145,9 @@ fn elected_leader_with_a_hanging_machine_hands_over_at_once() {
     let mut stand = Stand::leader();
     stand.signs.machine_hangs = true;
     stand.state.up_to_date_in = None;
-    stand.state.library_version = crate::versions::LIBRARY;
+    stand.state.in_force.library = crate::versions::LIBRARY;
     assert_eq!(stand.run(), Some(3));
-    assert!(stand.state.holds_commands());
+    assert!(duties(&mut stand.state, None).hold(&stand.state).is_some());
 }
 
 #[test]

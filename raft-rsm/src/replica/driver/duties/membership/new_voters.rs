@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_core::{LogIndex, NodeId};
 
 use crate::replica::driver::duties::NEVER;
-use crate::replica::driver::duties::versions::Versions;
+use crate::replica::driver::duties::upgrade::Upgrade;
 use crate::replica::driver::peer_message::{PeerMessage, SupportedVersions};
 use crate::replica::driver::state::State;
 use crate::versions;
@@ -50,7 +50,7 @@ impl NewVoters {
     pub(super) fn run(
         &mut self,
         state: &mut State,
-        versions: &Versions,
+        upgrade: &Upgrade,
         is_healthy: bool,
     ) -> Result<Duration, String> {
         let joining: Vec<NodeId> = state.node.joining_voters().collect();
@@ -66,12 +66,12 @@ impl NewVoters {
                 state.send(peer.id, PeerMessage::VersionQuestion { knows_programs: true });
             }
         }
-        match self.judge(state.active_version, state.library_version, state.now) {
+        match self.judge(state.in_force.machine, state.in_force.library, state.now) {
             Err(problem) if state.node.cancel_change() => return Err(problem),
             verdict => {
                 let may_go_on = !joining.is_empty()
                     && is_healthy
-                    && versions.is_settled(state)
+                    && upgrade.is_settled(state)
                     && verdict == Ok(true);
                 state.node.hold_change(!may_go_on);
             }

@@ -1,6 +1,7 @@
 use raft_core::{Configuration, EntryId, Input, Node, Term};
 
 use super::*;
+use crate::replica::driver::duties::Duties;
 use crate::replica::driver::fixtures::*;
 use crate::replica::driver::peer_message::PeerMessage;
 
@@ -10,7 +11,7 @@ const WAIT: u32 = 24;
 
 /// Node 1 with the duty, and the cores of the nodes 2 and 3. The time of the cores stands still.
 struct Stand {
-    duty: Priorities,
+    duties: Duties,
     state: State,
     others: Vec<Node>,
     /// Whether node 3 gets entries.
@@ -22,8 +23,8 @@ impl Stand {
     fn leader(priority: u32) -> Stand {
         let (mut state, others) = leader_with_followers();
         state.priority = priority;
-        let duty = Priorities::new(&state);
-        Stand { duty, state, others, is_storing: true, is_impaired: false }
+        let duties = duties(&mut state, None);
+        Stand { duties, state, others, is_storing: true, is_impaired: false }
     }
 
     /// Node 1 follows node 2.
@@ -38,13 +39,13 @@ impl Stand {
     /// Each offer has its sender and a priority.
     fn step(&mut self, offers: &[(u64, u32)]) {
         let state = &mut self.state;
-        let membership = Membership::default();
         state.now += STEP;
         for (id, priority) in offers {
-            self.duty.take_offer(NodeId(*id), *priority, None, state, &membership);
+            self.duties.offer_arrived(NodeId(*id), *priority, None, state);
         }
         exchange(state, &mut self.others[..1 + usize::from(self.is_storing)]);
-        self.duty.run(state, self.is_impaired, &membership);
+        self.duties.follow_priority(state);
+        self.duties.priorities.run(state, self.is_impaired);
     }
 
     /// Returns the target of the next transfer, and the steps between the first offer and its start.
@@ -83,9 +84,9 @@ fn contact_between_hosts_replaces_only_the_first_wait() {
     let mut stand = Stand::leader(1);
     stand.is_storing = false;
     let begins_trial = |stand: &mut Stand, since| {
-        stand.duty.forget(NodeId(3));
-        stand.duty.take_offer(NodeId(3), 5, Some(since), &mut stand.state, &Membership::default());
-        stand.duty.trial.is_some()
+        stand.duties.priorities.forget(NodeId(3));
+        stand.duties.offer_arrived(NodeId(3), 5, Some(since), &mut stand.state);
+        stand.duties.priorities.trial.is_some()
     };
     stand.steps(4 * WAIT, &[]);
     let lately = stand.state.now - STEP;
@@ -104,7 +105,7 @@ fn leader_hands_over_only_to_a_higher_priority() {
 #[test]
 fn gap_or_closed_connection_restarts_the_wait() {
     let interruptions: [fn(&mut Stand); 2] =
-        [|stand| stand.steps(4, &[]), |stand| stand.duty.forget(NodeId(3))];
+        [|stand| stand.steps(4, &[]), |stand| stand.duties.priorities.forget(NodeId(3))];
     for interrupt in interruptions {
         let mut stand = Stand::leader(0);
         stand.steps(WAIT, &[(3, 5)]);
@@ -137,14 +138,15 @@ fn failed_trial_starts_no_transfer_and_doubles_the_wait() {
     let last = stand.state.node.last().index;
     stand.steps(WAIT + 4, &[(3, 5)]);
     assert_eq!(stand.state.node.last().index, last.next());
-    assert!(stand.duty.trial.is_none());
-    assert_eq!(stand.duty.attempts.wait(NodeId(3), &stand.state), 2 * WAIT * STEP);
+    assert!(stand.duties.priorities.trial.is_none());
+    assert_eq!(stand.duties.priorities.attempts.wait(NodeId(3), &stand.state), 2 * WAIT * STEP);
 }
 
 #[test]
 fn each_leadership_doubles_the_wait_up_to_a_limit() {
     let mut stand = Stand::leader(0);
-    let wait = |stand: &Stand| stand.duty.attempts.wait(NodeId(3), &stand.state).as_secs();
+    let wait =
+        |stand: &Stand| stand.duties.priorities.attempts.wait(NodeId(3), &stand.state).as_secs();
     assert!(stand.transfer(&[(3, 5)]).is_some());
     stand.step(&[]);
     assert_eq!((stand.state.node.leader(), wait(&stand)), (Some(NodeId(3)), 6));
@@ -164,7 +166,7 @@ fn leader_ignores_offers_of_learners_and_strangers() {
     let mut stand = Stand::leader(0);
     stand.change(&[1, 2], &[3]);
     assert_eq!(stand.transfer(&[(3, 5), (9, 5)]), None);
-    assert!(stand.duty.candidates.is_empty());
+    assert!(stand.duties.priorities.candidates.is_empty());
 }
 
 #[test]
@@ -174,21 +176,22 @@ fn leader_begins_no_trial_during_a_change_of_members() {
     stand.change(&[1, 2, 3], &[4]);
     stand.state.node.drain(&mut raft_core::Effects::default());
     stand.state.now += STEP;
-    stand.duty.take_offer(NodeId(3), 5, None, &mut stand.state, &Membership::default());
-    assert!(stand.duty.trial.is_none());
+    stand.duties.offer_arrived(NodeId(3), 5, None, &mut stand.state);
+    assert!(stand.duties.priorities.trial.is_none());
 }
 
 #[test]
 fn chosen_leader_keeps_the_leadership_for_a_while() {
     let mut stand = Stand::leader(0);
-    stand.duty.take_choice(&stand.state);
-    assert_eq!(stand.transfer(&[(3, 5)]), Some((3, 4 * CHOSEN_TIMEOUTS - 1)));
+    stand.duties.succession.chosen_by_operator(&stand.state);
+    assert_eq!(stand.transfer(&[(3, 5)]), Some((3, 4 * 120 - 1)));
 }
 
 #[test]
 fn priority_counts_only_while_a_voter_offers_steadily() {
     let mut stand = Stand::leader(9);
-    let ready = |stand: &Stand| [2, 3].map(|id| stand.duty.of_ready(NodeId(id), &stand.state));
+    let ready =
+        |stand: &Stand| [2, 3].map(|id| stand.duties.priorities.of_ready(NodeId(id), &stand.state));
     stand.steps(WAIT, &[(2, 4)]);
     assert_eq!(ready(&stand), [None, None]);
     stand.steps(WAIT, &[(2, 4), (3, 5)]);
@@ -203,7 +206,7 @@ fn priority_counts_only_while_a_voter_offers_steadily() {
 fn default_priorities_cause_no_message_and_no_timer() {
     for mut stand in [Stand::leader(0), Stand::follower(0)] {
         assert_eq!(stand.offers(100), 0);
-        assert_eq!(stand.duty.run(&mut stand.state, false, &Membership::default()), NEVER);
+        assert_eq!(stand.duties.priorities.run(&mut stand.state, false), NEVER);
     }
 }
 

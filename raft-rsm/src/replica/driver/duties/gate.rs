@@ -1,0 +1,228 @@
+//! Decides whether a command enters the leader's log, waits ([`Hold`]), or is refused ([`Duties::append`]).
+//!
+//! Invariant: a command that fails here has no effect, now or later. Its caller may therefore repeat it.
+//!
+//! Before the gate, a command passes the checks that need nothing of the driver. It must be serializable, and the
+//! machine's `admission` must accept it. It gets `Busy` if the mailbox is full (`intake.rs`), or if a host has too
+//! many entries in memory. `proposals.rs` keeps the held commands, and delays others briefly to form batches.
+
+use std::time::Duration;
+
+use raft_core::{EntryId, Term};
+
+use super::Duties;
+use super::succession::stays_leader;
+use crate::codec::payload::Draft;
+use crate::error::ProposeError;
+use crate::replica::driver::state::State;
+use crate::versions::{FIRST, LIBRARY, LIBRARY_WITH_FINGERPRINTS, UNKNOWN};
+
+/// The longest time of [`Duties::awaits_first_version_until`] in each term. The wait needs a limit, because a
+/// version comes into force only when all members are up, and some member might never start.
+const FIRST_VERSION_WAIT_MAX: Duration = Duration::from_millis(500);
+
+const CLAIMED: &str = "this node has founded a cluster alone, but another cluster has it as a member, so it accepts no \
+                       commands; its log says what to do";
+
+/// Why the leader adds no command to its log yet. A held command gets `Busy` if it exceeds [`Hold::wait_max`] or
+/// [`Hold::bytes_max`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Hold {
+    /// A new cluster has not committed the incarnations of its voters yet. Without them, a node that has stored a
+    /// command could not tell its own cluster from another one with the same id.
+    Founding,
+    /// The leader tries a migration. A command would change the data, and so void the result of the trial.
+    TryingMigration,
+    /// A new leader has not applied its log yet. So it does not know the version of the library, which decides
+    /// whether an entry carries the date. A command without one would get the date of the entry before it, which
+    /// may be days old.
+    LoadingState,
+}
+
+impl Hold {
+    pub(crate) fn wait_max(state: &State) -> Duration {
+        state.options.request_timeout
+    }
+
+    /// Returns the limit for all held commands together. The core's limits do not cover them.
+    pub(crate) fn bytes_max(state: &State) -> usize {
+        state.options.requests_pending_bytes_max
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Gate {
+    /// Whether another cluster has this node as a member: see `start/auto/claims.rs`.
+    is_claimed: bool,
+    /// Whether the commands of a new cluster wait for its first version.
+    awaits_first_version: bool,
+    /// The latest term in which they have waited, and the end of that wait.
+    waited_in: Term,
+    waits_until: Duration,
+}
+
+impl Gate {
+    pub(super) fn new(has_database: bool, state: &State) -> Gate {
+        let awaits_first_version = has_database && !state.options.holds_library_back();
+        Gate { awaits_first_version, ..Gate::default() }
+    }
+
+    fn lacks_first_version(&self, state: &State) -> bool {
+        self.awaits_first_version && state.in_force.machine == UNKNOWN && state.leads()
+    }
+}
+
+impl Duties {
+    pub(crate) fn hold(&self, state: &State) -> Option<Hold> {
+        // The version only grows, so a leader that has seen the latest one need not wait, unless its machine is
+        // far behind.
+        let may_be_loading = state.is_machine_behind || state.in_force.library < LIBRARY;
+        if state.is_founding() {
+            Some(Hold::Founding)
+        } else if self.upgrade.is_trying(state) {
+            Some(Hold::TryingMigration)
+        } else if may_be_loading && state.leads() && !state.leads_up_to_date() {
+            Some(Hold::LoadingState)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the error for a command that has exceeded a limit of its [`Hold`].
+    pub(crate) fn refuse_held(&mut self, _: Hold, state: &mut State) -> ProposeError {
+        state.refused.requests += 1;
+        ProposeError::Busy
+    }
+
+    /// The first commands of a new database wait briefly for a version, because they may need its features, such
+    /// as the date. Unlike a [`Hold`], this wait refuses no command, and an operator's request may cut it short.
+    pub(crate) fn awaits_first_version_until(&self, state: &State) -> Option<Duration> {
+        let until = self.gate.waits_until;
+        (self.gate.lacks_first_version(state) && state.now < until).then_some(until)
+    }
+
+    /// The first command of a term begins the wait for the first version.
+    pub(crate) fn command_arrived(&mut self, state: &State) {
+        let gate = &mut self.gate;
+        if gate.lacks_first_version(state) && gate.waited_in != state.node.term() {
+            gate.waited_in = state.node.term();
+            gate.waits_until = state.after(FIRST_VERSION_WAIT_MAX);
+        }
+    }
+
+    pub(crate) fn set_claimed(&mut self) {
+        self.gate.is_claimed = true;
+    }
+
+    /// Adds a command that is not held to the log, unless [`Duties::admit`] or the core refuses it. [`convert`]
+    /// lists the core's reasons. A leader that is no longer a voter answers `NotLeader` too ([`State::propose`]).
+    pub(crate) fn append(
+        &mut self,
+        mut draft: Draft,
+        state: &mut State,
+    ) -> Result<EntryId, ProposeError> {
+        if state.leads() {
+            self.admit(&mut draft, state)?;
+        }
+        let overhead = draft.overhead();
+        let bytes = overhead + draft.encoded().len();
+        let id = state.propose(draft).map_err(|error| convert(error, overhead, state))?;
+        self.disk_space.accepted(bytes);
+        Ok(id)
+    }
+
+    /// Checks the leader's reasons for a refusal, in their order.
+    fn admit(&mut self, draft: &mut Draft, state: &mut State) -> Result<(), ProposeError> {
+        if self.gate.is_claimed {
+            return Err(ProposeError::NotAdmitted { problem: CLAIMED.to_owned() });
+        }
+        // A leader without a successor is about to stop, so it could not tell the outcome of a further command.
+        if self.shutdown.has_begun() && stays_leader(state) {
+            return Err(ProposeError::Stopped);
+        }
+        check_sessions(draft, state)?;
+        self.check_version(draft.needs(), state)?;
+        self.add_fingerprint(draft, state)?;
+        self.check_disks(draft, state)
+    }
+
+    /// Refuses a command that needs a version which is not in force, because some member may be unable to read it.
+    fn check_version(&mut self, needs: u32, state: &State) -> Result<(), ProposeError> {
+        let in_force = state.in_force.machine.max(FIRST);
+        if needs <= in_force {
+            return Ok(());
+        }
+        // Without an obstacle, the version may come into force soon, so the client should try again.
+        let obstacle = self.upgrade.obstacle_to(needs, state).ok_or(ProposeError::Busy)?;
+        let problem = format!(
+            "the command needs version {needs} of the state machine, but version {in_force} is in force: {obstacle}"
+        );
+        Err(ProposeError::NotAdmitted { problem })
+    }
+
+    /// Adds the fingerprint to a named command's entry, if all members can read fingerprints.
+    fn add_fingerprint(&self, draft: &mut Draft, state: &State) -> Result<(), ProposeError> {
+        if state.in_force.library >= LIBRARY_WITH_FINGERPRINTS {
+            draft.write_fingerprint();
+        } else if draft.has_fingerprint()
+            && (!state.leads_up_to_date() || self.upgrade.is_proposing(state))
+        {
+            // The leader cannot tell yet whether the entry needs a fingerprint, so the client must try again.
+            // `LIBRARY_WITH_FINGERPRINTS` may be in force already, through an entry that this leader has not
+            // applied yet. The table of names may then hold the fingerprint of an earlier copy of this
+            // command. An entry without the fingerprint would not match, and would be refused with
+            // `NameTaken`.
+            return Err(ProposeError::Busy);
+        }
+        Ok(())
+    }
+
+    /// Refuses a command that does not fit on this node's disk, or that too few voters have room for.
+    fn check_disks(&mut self, draft: &Draft, state: &mut State) -> Result<(), ProposeError> {
+        let bytes = draft.overhead() + draft.encoded().len();
+        // The core refuses such a command as `TooLarge`, which is the more useful error.
+        let is_too_large = bytes > state.options.core.limits.command_bytes_max;
+        if is_too_large || self.disk_space.has_room(bytes, state, &self.followers) {
+            return Ok(());
+        }
+        self.review_health(state);
+        // During a transfer, the core refuses the command instead, and sends the client to the next leader.
+        if stays_leader(state) { Err(ProposeError::DiskFull) } else { Ok(()) }
+    }
+}
+
+/// Refuses a new session if the table of sessions is full. Otherwise each attempt would become an entry that all
+/// nodes store and then refuse, and clients repeat refused requests. A named command passes even if the table of
+/// names is full, because it may be a repetition, which must get the stored response.
+fn check_sessions(draft: &Draft, state: &mut State) -> Result<(), ProposeError> {
+    if draft.opens_session() && state.leads_up_to_date() {
+        let time = state.clock.stamp(state.node.term(), state.now);
+        if state.usage.has_no_room_for_a_session(&state.options.session_limits(), time) {
+            return Err(ProposeError::SessionsFull);
+        }
+    }
+    Ok(())
+}
+
+/// Converts an error of the core. The sizes in the core's error include the command's header, which the
+/// caller never sees. So the header's size in bytes, `overhead`, is subtracted from them.
+fn convert(error: raft_core::ProposeError, overhead: usize, state: &mut State) -> ProposeError {
+    match error {
+        raft_core::ProposeError::NotLeader { leader } => ProposeError::NotLeader { leader },
+        // The client is sent to the target of the transfer, which will lead in a moment. If the
+        // transfer fails, this node accepts proposals again.
+        raft_core::ProposeError::Transferring { to } => {
+            ProposeError::NotLeader { leader: Some(to) }
+        }
+        raft_core::ProposeError::TooLarge { len, max } => ProposeError::TooLarge {
+            len: len.saturating_sub(overhead),
+            max: max.saturating_sub(overhead),
+        },
+        // The core is busy if too many entries or bytes are uncommitted. Its later versions may have other reasons
+        // to refuse a proposal. A refused proposal has no effect in any case.
+        raft_core::ProposeError::Busy | _ => {
+            state.refused.requests += 1;
+            ProposeError::Busy
+        }
+    }
+}

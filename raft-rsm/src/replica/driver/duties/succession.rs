@@ -1,0 +1,310 @@
+//! Decides whether this leader gives up its role, and to which voter. [`Reason`] lists the driver's reasons.
+//! Other duties only detect them.
+//!
+//! The core also ends a leadership by itself:
+//!
+//! - It hands over if the leader is removed from the voters, or if a write to its disk takes too long.
+//!   [`advise_core`] names the successor for both cases.
+//! - It steps down if such a write hangs, if no majority answers for an election timeout, or if another node has
+//!   a later term.
+//!
+//! Invariant: the leadership does not go round in a circle, because each transfer interrupts the callers.
+//!
+//! - A leader that cannot serve gives up its role only for a voter that can. So the cluster keeps a leader if
+//!   no voter can serve.
+//! - Leading does not cause the impairments that end a leadership. In particular, a leader that lags under its
+//!   own load keeps its role.
+//! - A hang or a priority counts only after a wait, which grows with each repetition.
+//! - Priorities move the role only upwards, and not soon after an operator has moved it.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use raft_core::{LogIndex, NodeId, Replication};
+
+use super::catch_up::CatchUps;
+use super::disk_space::DiskSpace;
+use super::followers::Followers;
+use super::health::Health;
+use super::membership::Membership;
+use super::priorities::Priorities;
+use super::upgrade::Upgrade;
+use crate::error::TransferError;
+use crate::replica::driver::callers::Callers;
+use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::state::State;
+use crate::replica::responder::TransferCaller;
+use crate::status::Impairment;
+
+/// The number of election timeouts between two attempts of a leader to hand over because of its impairment.
+const TRANSFER_EACH_TIMEOUTS: u32 = 4;
+
+/// For this many election timeouts, a leader that an operator has chosen ignores the priorities.
+const CHOSEN_TIMEOUTS: u32 = 120;
+
+/// Why this leader may want to give up its role.
+#[derive(Copy, Clone, Debug)]
+pub(super) enum Reason {
+    Shutdown,
+    /// A caller has asked for a transfer, perhaps to a particular voter. A host is such a caller too.
+    Operator(Option<NodeId>),
+    /// This node cannot serve (`health.rs`).
+    Impaired(Impairment),
+    /// The machine needs more than `Options::apply_stall_max` for this entry (`apply_stall.rs`).
+    MachineHangs(LogIndex),
+    /// This voter has a higher priority, has been healthy for a while, and stores entries quickly
+    /// (`priorities.rs`).
+    Priority(NodeId),
+}
+
+/// The state of the members, borrowed from other duties.
+#[derive(Copy, Clone)]
+pub(super) struct View<'a> {
+    pub(super) health: &'a Health,
+    pub(super) disk_space: &'a DiskSpace,
+    pub(super) followers: &'a Followers,
+    pub(super) catch_ups: &'a CatchUps,
+    pub(super) priorities: &'a Priorities,
+}
+
+#[derive(Default)]
+pub(super) struct Succession {
+    /// The transfer that a caller has requested.
+    transfer: Option<Transfer>,
+    /// Until this time, an impairment causes no transfer.
+    impairments_paused_until: Duration,
+    /// Until this time, no voter may begin to take over because of its priority.
+    priorities_paused_until: Duration,
+}
+
+struct Transfer {
+    to: NodeId,
+    /// Whether the caller has chosen the target `to`. If not, the transfer counts as a success as soon as any
+    /// node other than this one leads.
+    is_chosen: bool,
+}
+
+impl Transfer {
+    /// `successor` is the current leader. It is `None` if no leader is known, or if this node leads.
+    fn result(&self, successor: Option<NodeId>) -> Result<NodeId, TransferError> {
+        let successor = successor.filter(|successor| !self.is_chosen || *successor == self.to);
+        successor.ok_or(TransferError::TimedOut { to: self.to })
+    }
+}
+
+impl Succession {
+    /// Begins a transfer if `reason` justifies one, and returns its target. This is the driver's only call of
+    /// `Node::transfer_leadership`.
+    pub(super) fn hand_over(
+        &mut self,
+        reason: Reason,
+        view: View<'_>,
+        state: &mut State,
+    ) -> Option<NodeId> {
+        if !stays_leader(state) {
+            return None;
+        }
+        // The core refuses a voter that has not answered lately.
+        let mut targets = self.targets(reason, view, state).into_iter();
+        let to = targets.find_map(|to| state.node.transfer_leadership(Some(to)).ok())?;
+        let node = state.node.id();
+        match reason {
+            Reason::Shutdown => {}
+            // The message is sent even if no follower has offered to take over: a voter with a priority may be
+            // down now, and make an offer when it returns.
+            Reason::Operator(_) => state.send(to, PeerMessage::Chosen),
+            Reason::Impaired(own) => {
+                self.impairments_paused_until = after_timeouts(TRANSFER_EACH_TIMEOUTS, state);
+                tracing::warn!(%node, %to, "this node {own}; transferring leadership");
+            }
+            Reason::MachineHangs(index) => tracing::warn!(
+                %node, %index, %to,
+                "the state machine takes too long for this entry; transferring leadership"
+            ),
+            Reason::Priority(_) => {
+                tracing::info!(%node, %to, "a voter has a higher priority; transferring leadership");
+            }
+        }
+        Some(to)
+    }
+
+    /// Returns the voters that may take over for this reason, the best one first.
+    fn targets(&self, reason: Reason, view: View<'_>, state: &State) -> Vec<NodeId> {
+        match reason {
+            Reason::Shutdown => view.successors(state),
+            Reason::Operator(chosen) => {
+                let mut targets = view.successors(state);
+                targets.retain(|id| chosen.is_none_or(|chosen| chosen == *id));
+                targets.retain(|id| view.health.of(*id).is_none());
+                targets
+            }
+            Reason::Impaired(own) if !self.leaves_for(own, view, state) => Vec::new(),
+            Reason::Impaired(_) | Reason::MachineHangs(_) => {
+                Vec::from_iter(view.able_successor(state))
+            }
+            Reason::Priority(to) => vec![to],
+        }
+    }
+
+    fn leaves_for(&self, own: Impairment, view: View<'_>, state: &State) -> bool {
+        let helps = match own {
+            // If too few voters have room, the next leader would refuse commands too.
+            Impairment::DiskFull => view.disk_space.quorum_has_space(state, view.followers),
+            Impairment::Restoring | Impairment::RefusesClients => true,
+            // Only trouble from before this leadership counts here. A later hang is `Reason::MachineHangs`.
+            Impairment::Lagging | Impairment::MachineHangs => !state.leads_up_to_date(),
+        };
+        helps && state.now >= self.impairments_paused_until
+    }
+
+    /// Handles [`PeerMessage::Chosen`]. The new leader must not undo the operator's choice at once.
+    pub(super) fn chosen_by_operator(&mut self, state: &State) {
+        self.priorities_paused_until = after_timeouts(CHOSEN_TIMEOUTS, state);
+    }
+
+    pub(super) fn ignores_priorities(&self, state: &State) -> bool {
+        state.now < self.priorities_paused_until
+    }
+
+    /// Begins a transfer for a caller, or tells the caller why there is none.
+    pub(super) fn transfer(
+        &mut self,
+        chosen: Option<NodeId>,
+        caller: TransferCaller,
+        view: View<'_>,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let Some(to) = self.hand_over(Reason::Operator(chosen), view, state) else {
+            return caller.answer(Err(refusal(chosen, state).into()));
+        };
+        // The core runs only one transfer at a time, and has just accepted this one. So an earlier transfer
+        // that is still in `self.transfer` must have failed.
+        if let Some(earlier) = self.transfer.replace(Transfer { to, is_chosen: chosen.is_some() }) {
+            callers.transfer_ended(earlier.result(None));
+        }
+        callers.add_transfer(caller, to, state);
+    }
+
+    /// Answers the caller of a transfer that has ended.
+    pub(super) fn settle(&mut self, state: &State, callers: &mut Callers) {
+        let node = &state.node;
+        let successor = node.leader().filter(|leader| *leader != node.id());
+        let has_ended = |_: &mut Transfer| stays_leader(state) || successor.is_some();
+        if let Some(ended) = self.transfer.take_if(has_ended) {
+            let votes = node.configuration().voters().iter().any(|voter| voter.id == ended.to)
+                && node.forgetful().all(|forgetful| forgetful != ended.to);
+            callers.transfer_ended(match state.leads() && !votes {
+                true => Err(TransferError::NoCandidate),
+                false => ended.result(successor),
+            });
+        }
+    }
+}
+
+impl View<'_> {
+    /// Returns the other voters, the best successor first. A voter that is far behind in the log ranks below an
+    /// impaired one, because a transfer to it would time out.
+    pub(super) fn successors(self, state: &State) -> Vec<NodeId> {
+        let node = &state.node;
+        let mut peers = node.status().peers;
+        let stays = |id| node.configuration().voters().iter().any(|voter| voter.id == id);
+        peers.retain(|peer| stays(peer.id) && node.forgetful().all(|id| id != peer.id));
+        peers.sort_by_key(|peer| {
+            let id = peer.id;
+            let answers = self.followers.answers(id, state);
+            let has_log = peer.replication != Replication::Snapshot && !self.catch_ups.lists(id);
+            let priority = self.priorities.of_ready(id, state);
+            Reverse((answers, has_log, fitness(self.health.of(id)), priority, peer.matched, id))
+        });
+        peers.into_iter().map(|peer| peer.id).collect()
+    }
+
+    /// Returns the best successor, if that voter is known to be able to serve.
+    fn able_successor(self, state: &State) -> Option<NodeId> {
+        let best = self.successors(state).first().copied()?;
+        let keeps_up = self.followers.answers(best, state) && !self.catch_ups.lists(best);
+        (keeps_up && self.health.of(best).is_none()).then_some(best)
+    }
+}
+
+/// Ranks a successor by how soon it will probably answer commands.
+fn fitness(impairment: Option<Impairment>) -> u8 {
+    match impairment {
+        None => 3,
+        Some(Impairment::Lagging | Impairment::RefusesClients) => 2,
+        Some(Impairment::Restoring) => 1,
+        Some(Impairment::DiskFull | Impairment::MachineHangs) => 0,
+    }
+}
+
+/// Returns whether a priority may move the leadership now. It must not during a change of the members: the transfer
+/// would abort the change, and the change may be about to remove the target. It would also waste a trial of
+/// migrations.
+pub(super) fn may_follow_priority(
+    state: &State,
+    membership: &Membership,
+    upgrade: &Upgrade,
+) -> bool {
+    state.leadership().is_some()
+        && stays_leader(state)
+        && !membership.is_changing(state)
+        && !upgrade.is_trying(state)
+}
+
+/// Returns whether the core may soon hand over by itself, and so needs [`advise_core`].
+pub(super) fn core_may_hand_over(state: &State) -> bool {
+    let writes_slowly = |since| state.now.saturating_sub(since) >= state.election_timeout() / 2;
+    let may_leave = state.node.configuration().is_joint()
+        || state.is_retiring()
+        || state.writing_since.is_some_and(writes_slowly);
+    state.leads() && may_leave
+}
+
+/// Tells the core the best successor. The core itself knows only the lengths of the logs.
+pub(super) fn advise_core(view: View<'_>, state: &mut State) {
+    let successor = view.successors(state).first().copied();
+    state.node.prefer_successor(successor);
+}
+
+/// Logs the reason if a tick has just made the leader's core hand over or step down.
+pub(super) fn log_move_of_core(was_transferring: bool, state: &State) {
+    let node = state.node.id();
+    if let Some(to) = state.node.transferring().filter(|_| !was_transferring) {
+        tracing::warn!(%node, %to, "a write to the disk takes longer than the election timeout; transferring leadership");
+    } else if !state.leads() {
+        let waited = state.writing_since.map(|since| state.now.saturating_sub(since));
+        match waited.filter(|waited| *waited >= state.options.core.write_stall_max) {
+            Some(waited) => {
+                tracing::warn!(%node, ?waited, "a write to the disk hangs; stepping down")
+            }
+            None => {
+                tracing::warn!(%node, "no majority has answered for an election timeout; stepping down")
+            }
+        }
+    }
+}
+
+/// Returns whether this node leads, and no transfer is under way.
+pub(super) fn stays_leader(state: &State) -> bool {
+    state.leads() && state.node.transferring().is_none()
+}
+
+fn refusal(chosen: Option<NodeId>, state: &State) -> raft_core::TransferError {
+    if !state.leads() {
+        raft_core::TransferError::NotLeader { leader: state.node.leader() }
+    } else if let Some(to) = state.node.transferring() {
+        raft_core::TransferError::InProgress { to }
+    } else if chosen == Some(state.node.id()) {
+        raft_core::TransferError::LeadsAlready
+    } else {
+        raft_core::TransferError::NoCandidate
+    }
+}
+
+fn after_timeouts(count: u32, state: &State) -> Duration {
+    state.after(state.election_timeout().saturating_mul(count))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,162 @@
+
+use super::*;
+use crate::replica::driver::fixtures::*;
+use crate::replica::driver::peer_message::shortened;
+use crate::replica::driver::state::Action;
+
+/// In term 1, all members have version 2, but the entry that activates it is lost. Then the
+/// operator returns to the old program on the other members.
+#[test]
+fn new_leader_forgets_versions_told_in_earlier_term() {
+    let mut upgrade = Upgrade::default();
+    let members = [NodeId(2), NodeId(3)];
+    let own = SupportedVersions::released(2);
+    upgrade.enter_term(Term(1), Duration::ZERO);
+    members.into_iter().for_each(|id| upgrade.offers.insert(id, SupportedVersions::released(2)));
+    assert_eq!(upgrade.offers.lowest(own, &members), Some(own));
+    upgrade.enter_term(Term(3), ASK_AGAIN);
+    assert_eq!(upgrade.offers.lowest(own, &members), None);
+}
+
+#[test]
+fn member_lacks_only_versions_above_its_own() {
+    let mut upgrade = Upgrade::default();
+    upgrade.offers.insert(NodeId(2), SupportedVersions::released(2));
+    assert_eq!(
+        [1, 2, 3].map(|version| upgrade.offers.lacks(NodeId(2), version)),
+        [false, false, true]
+    );
+    assert!(upgrade.offers.lacks(NodeId(3), 1), "it has not answered");
+}
+
+#[test]
+fn lowest_version_is_proposed_once_all_members_have_answered() {
+    let mut upgrade = Upgrade::default();
+    let mut state = leader();
+    upgrade.own_version = 3;
+    assert_eq!(upgrade.run(&mut state), state.after(ASK_AGAIN));
+    assert_eq!(
+        sent(&mut state),
+        [2, 3].map(|to| (to, PeerMessage::VersionQuestion { knows_programs: true }))
+    );
+    upgrade.heard(NodeId(2), SupportedVersions::released(2), &state);
+    upgrade.run(&mut state);
+    assert_eq!(upgrade.proposed, None);
+    upgrade.heard(NodeId(3), SupportedVersions::released(3), &state);
+    upgrade.run(&mut state);
+    assert_eq!(upgrade.proposed, Some(state.node.last()));
+    assert_eq!(upgrade.members_without(3, &state), [NodeId(2)]);
+}
+
+#[test]
+fn library_version_waits_for_old_and_for_held_back_members() {
+    let mut upgrade = Upgrade::default();
+    let mut state = leader();
+    upgrade.own_version = 1;
+    state.in_force.machine = 1;
+    let own = upgrade.offer(&state);
+    upgrade.run(&mut state);
+    upgrade.heard(NodeId(2), own, &state);
+    for third in
+        [SupportedVersions::released(1), SupportedVersions { holds_library_back: true, ..own }]
+    {
+        upgrade.heard(NodeId(3), third, &state);
+        upgrade.run(&mut state);
+        assert_eq!(upgrade.proposed, None);
+        assert!(upgrade.is_blocked(&state, |_| true));
+    }
+    upgrade.heard(NodeId(3), own, &state);
+    upgrade.run(&mut state);
+    assert_eq!(upgrade.proposed, Some(state.node.last()));
+}
+
+/// Returns a leader that has asked its members, and has a migration to version 2.
+fn migrating_leader() -> (Upgrade, State) {
+    let mut upgrade = Upgrade::default();
+    let mut state = leader();
+    state.in_force.machine = 1;
+    upgrade.own_version = 2;
+    upgrade.migrations = Some(shortened(7));
+    state.applied = state.node.last().index;
+    upgrade.run(&mut state);
+    (upgrade, state)
+}
+
+/// Lets both followers answer. Returns the number of trials that the leader has begun so far.
+fn answer(checksum: u32, upgrade: &mut Upgrade, state: &mut State) -> usize {
+    let offer = SupportedVersions { migrations: Some(shortened(checksum)), ..upgrade.offer(state) };
+    for id in [2, 3] {
+        upgrade.heard(NodeId(id), offer, state);
+    }
+    upgrade.run(state);
+    state.actions.iter().filter(|it| matches!(it, Action::Queue(_))).count()
+}
+
+#[test]
+fn commands_wait_from_the_trial_until_the_activation() {
+    let (mut upgrade, mut state) = migrating_leader();
+    let earlier = state.propose(command(1)).unwrap();
+    assert_eq!(answer(7, &mut upgrade, &mut state), 0);
+    assert!(upgrade.is_trying(&state));
+    state.applied = earlier.index;
+    state.now += ASK_AGAIN;
+    upgrade.run(&mut state);
+    upgrade.trial_ended(Ok(()), &state);
+    upgrade.run(&mut state);
+    assert!(upgrade.is_trying(&state) && upgrade.proposed.is_none());
+    assert_eq!(answer(7, &mut upgrade, &mut state), 1);
+    assert!(!upgrade.is_trying(&state) && upgrade.proposed.is_some());
+}
+
+#[test]
+fn silent_member_ends_the_wait_and_voids_the_trial() {
+    let (mut upgrade, mut state) = migrating_leader();
+    state.now += ASK_AGAIN;
+    answer(7, &mut upgrade, &mut state);
+    upgrade.trial_ended(Ok(()), &state);
+    state.now += ASK_AGAIN;
+    upgrade.run(&mut state);
+    assert!(!upgrade.is_trying(&state));
+    assert_eq!((answer(7, &mut upgrade, &mut state), upgrade.proposed), (2, None));
+}
+
+#[test]
+fn member_with_other_migrations_holds_all_versions_back() {
+    let (mut upgrade, mut state) = migrating_leader();
+    assert_eq!((answer(8, &mut upgrade, &mut state), upgrade.proposed), (0, None));
+    assert_eq!(upgrade.awaited(&state), [NodeId(2), NodeId(3)]);
+}
+
+#[test]
+fn former_leader_offers_no_version_while_its_trial_runs() {
+    let (mut upgrade, mut state) = migrating_leader();
+    answer(7, &mut upgrade, &mut state);
+    state.node = follower().node;
+    assert!(!is_ahead(upgrade.offer(&state), &state));
+    upgrade.trial_ended(Ok(()), &state);
+    assert!(is_ahead(upgrade.offer(&state), &state));
+}
+
+#[test]
+fn failed_trial_withdraws_the_offer_of_all_versions() {
+    let (mut upgrade, mut state) = migrating_leader();
+    answer(7, &mut upgrade, &mut state);
+    upgrade.trial_ended(Err("planted".to_owned()), &state);
+    assert_eq!((upgrade.run(&mut state), upgrade.proposed), (NEVER, None));
+    assert!(!upgrade.is_trying(&state) && !is_ahead(upgrade.offer(&state), &state));
+    let refusal = upgrade.obstacle_to(2, &state).unwrap();
+    assert!(refusal.contains("failed its trial"), "{refusal}");
+}
+
+#[test]
+fn new_command_is_refused_for_good_only_after_the_questions() {
+    let mut upgrade = Upgrade::default();
+    let mut state = leader();
+    upgrade.own_version = 2;
+    assert_eq!(upgrade.obstacle_to(2, &state), None);
+    state.now += ASK_AGAIN;
+    let problem = upgrade.obstacle_to(2, &state).unwrap();
+    assert!(problem.contains("do not answer: 2, 3"), "{problem}");
+    upgrade.ask_again(state.now);
+    assert_eq!(upgrade.obstacle_to(2, &state), None);
+}
