@@ -5,7 +5,8 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `router.rs` | the search for the leader, or for another node that can carry out a request |
+//! | `router.rs` | the calls and waits of an operation |
+//! | `search.rs` | decides what follows a failed call, and whether a failure is definite |
 //! | `route.rs` | the order of the calls, and the pauses between rounds |
 //! | `call.rs` | one call to one node, and whether it is safe to repeat |
 //! | `call_timeout.rs` | extends the time limit of a call on a slow cluster |
@@ -23,6 +24,7 @@ mod choice;
 mod leader_cache;
 mod route;
 mod router;
+mod search;
 mod service;
 mod session;
 mod subscribe;

@@ -157,12 +157,6 @@ pub(super) fn not_sent(node: NodeId, reason: &str) -> (Obstacle, String) {
     }
 }
 
-/// Returns `error`, unless an earlier call may have taken effect. In that case, `maybe` holds the reason why
-/// that call's outcome is unknown, and the result is [`ClientError::Maybe`].
-pub(super) fn maybe_or(maybe: Option<String>, error: ClientError) -> ClientError {
-    maybe.map_or(error, |reason| ClientError::Maybe { reason })
-}
-
 /// Turns [`ClientError::Maybe`] into a definite failure, for a request whose effect does not matter.
 pub(super) fn without_effect(error: ClientError) -> ClientError {
     let ClientError::Maybe { reason } = error else { return error };

@@ -24,7 +24,8 @@ use super::ClientError;
 use super::call::ask_once;
 use super::leader_cache::LeaderCache;
 use super::route::{Route, jitter};
-use super::router::{REFUSED_FOR_MAX, Router, store_members};
+use super::router::{Router, store_members};
+use super::search::REFUSED_FOR_MAX;
 use crate::codec::protocol;
 use crate::runtime::within;
 use crate::sync::lock;
@@ -92,7 +93,7 @@ impl Router {
             // error text of the previous round, if there was one.
             if now < ends_at || reason.is_none() {
                 let problem = tally.problem(None);
-                self.note_if_tls_refusal(None, &problem);
+                lock(&self.cache).note_if_tls_refusal(None, &problem);
                 lock(&self.cache).last_failure = Some(problem.clone());
                 reason = Some(problem);
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use raft_core::{LogIndex, NodeId};
 
 use super::route::following;
+use crate::codec::refusal::Symptom;
 use crate::status::Status;
 
 /// A client that is in use asks for the current members at this interval. Otherwise, once all of its initial
@@ -67,6 +68,12 @@ pub(super) struct LeaderCache {
 }
 
 impl LeaderCache {
+    pub(super) fn note_if_tls_refusal(&mut self, by: Option<NodeId>, reason: &str) {
+        if Symptom::TlsRefusal.is_in(reason) {
+            self.tls_refusal = Some((by, reason.to_owned()));
+        }
+    }
+
     /// Forgets the leader and the members, because another cluster may have replaced the known one.
     pub(super) fn start_over(&mut self) {
         let members =

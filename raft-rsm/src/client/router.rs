@@ -1,13 +1,6 @@
-//! The search for the leader: `Router::execute` calls one node after another until one
-//! carries out the request. This part of the client does not depend on the type of the state
-//! machine.
-//!
-//! **Invariant: once a call may have taken effect, no later failure is reported as definite.** Suppose that
-//! the leader applies a command, the answer is lost, and the next node refuses the repetition. If the client
-//! returned this refusal, the caller would believe that the command had no effect, and might send it again.
-//! So `Router::search` remembers the lost call in `maybe`, and passes each later error through `maybe_or`.
+//! Makes the calls of an operation, until a node carries out its request. `search.rs` decides what follows a
+//! failed call. This part of the client does not depend on the type of the state machine.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,14 +9,14 @@ use futures::future::BoxFuture;
 use raft_core::NodeId;
 use serde::de::DeserializeOwned;
 
-use super::call::{Obstacle, Outcome, answer_of, maybe_or};
+use super::call::{Outcome, answer_of};
 use super::call_timeout::Extension;
 use super::choice::Rounds;
 use super::leader_cache::{LeaderCache, RequiredNode};
-use super::route::{Route, following, jitter};
+use super::route::jitter;
+use super::search::{Search, Step};
 use super::service::ServiceCalls;
 use super::{Answered, ClientError, ClientOptions};
-use crate::codec::refusal::Symptom;
 use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::Connector;
@@ -35,11 +28,6 @@ use crate::{ClusterId, Runtime, Status};
 /// another node. The whole `call_timeout` would be too long: it allows for the slowest write of a healthy
 /// cluster, but most answers arrive much earlier.
 const SILENT_PART: u32 = 4;
-
-/// An operation fails without waiting for its deadline if most nodes deny a secure connection for this long,
-/// or if the nodes disagree about their cluster for this long. The time suffices for both sides to read new
-/// certificates, and for a node to restart.
-pub(super) const REFUSED_FOR_MAX: Duration = Duration::from_secs(3);
 
 /// An operation waits for the list of members as long as it pauses at most, but at least for this time.
 const LEARN_WAIT_MIN: Duration = Duration::from_millis(100);
@@ -142,7 +130,7 @@ impl Router {
     ///
     /// The first call goes to the node that the client remembers from earlier operations. If the called node
     /// names another node as the leader, the client calls the named node next. If a node cannot help, the
-    /// client calls the next node of its list. [`Route`] decides on the order and the pauses.
+    /// client calls the next node of its list. [`Search`] decides on the order and the pauses.
     pub(super) async fn execute(
         &self,
         request: Bytes,
@@ -246,190 +234,83 @@ impl Router {
         request: Bytes,
         plan: Plan,
         ends_at: Duration,
-        mut first_call: Option<FirstCall>,
+        first_call: Option<FirstCall>,
     ) -> Result<Answered<Bytes>, ClientError> {
-        let Plan { required, after_maybe, session_of, .. } = plan;
-        if self.has_plain_addresses && first_call.is_none() {
+        let (node, cluster, outcome) = match first_call {
+            Some(FirstCall { node, cluster, outcome }) => (node, cluster, Some(outcome)),
+            None => (self.first_node(&plan, ends_at).await?, plan.session_of, None),
+        };
+        let mut search = Search::new(plan, &self.options, node, self.members(), cluster);
+        let result = self.drive(&mut search, &request, ends_at, outcome).await;
+        search.end(result)
+    }
+
+    async fn first_node(&self, plan: &Plan, ends_at: Duration) -> Result<NodeId, ClientError> {
+        if self.has_plain_addresses {
             self.cluster(ends_at).await?;
         }
-        let mut nodes = self.members();
-        let remembered = || lock(&self.cache).first(required, &self.connector.nodes());
-        let called = first_call.as_ref().map(|call| call.node);
-        let Some(mut node) = called.or_else(remembered).or(nodes.first().copied()) else {
-            let reason = "the client knows no nodes".to_owned();
-            return Err(ClientError::Unavailable { reason });
-        };
-        let mut route = Route::new(&self.options);
-        // Set as soon as a call may have taken effect. It holds the reason why the outcome is unknown.
-        let mut maybe: Option<String> = None;
-        // The nodes that cannot read the request, each with its error.
-        let mut incompatible = BTreeMap::<NodeId, ClientError>::new();
-        // The nodes that were unreachable in this round.
-        let mut unreachable = BTreeSet::new();
-        // Why the latest call has failed. This text becomes the error at the deadline.
-        let mut last = "the deadline is too short".to_owned();
-        // The latest reason why a running node has refused the connection.
-        let mut refusal: Option<String> = None;
-        // The time at which nodes began to deny secure connections, and the nodes that have done so since.
-        let mut denied_since = None;
-        let mut cluster = first_call.as_ref().map_or(session_of, |call| call.cluster);
-        loop {
-            if first_call.is_none() {
-                self.check_runtime().map_err(|error| maybe_or(maybe.clone(), error))?;
-            }
-            if first_call.is_none() && self.runtime.now() < ends_at {
-                let chosen = self.cluster(ends_at).await;
-                let chosen = chosen.map_err(|error| maybe_or(maybe.clone(), error))?;
-                // The client may have chosen another cluster meanwhile. A request of a session must not go
-                // there. A command that may already have taken effect in the previous cluster must not go
-                // there either.
-                let is_bound =
-                    session_of.is_some() || (maybe.is_some() && required == RequiredNode::Leader);
-                if is_bound && chosen != cluster {
-                    return Err(maybe_or(maybe, ClientError::SessionExpired));
-                }
-                cluster = chosen;
-            }
+        let remembered = lock(&self.cache).first(plan.required, &self.connector.nodes());
+        let node = remembered.or_else(|| self.members().first().copied());
+        node.ok_or_else(|| ClientError::Unavailable {
+            reason: "the client knows no nodes".to_owned(),
+        })
+    }
+
+    /// Carries out the steps of `search`. An error tells only of the latest step: see [`Search::end`].
+    async fn drive(
+        &self,
+        search: &mut Search,
+        request: &Bytes,
+        ends_at: Duration,
+        first: Option<Outcome>,
+    ) -> Result<Bytes, ClientError> {
+        let plan = search.plan();
+        let next = |search: &mut Search, outcome| {
             let now = self.runtime.now();
-            let left = ends_at.saturating_sub(now);
-            if first_call.is_none() && left.is_zero() {
-                if let Some(refusal) = refusal.filter(|refusal| *refusal != last) {
-                    last = format!("{last}; earlier, {refusal}");
-                }
-                if !route.was_attempted {
-                    let disagreement = self.start_over();
-                    if let Some(disagreement) = disagreement {
-                        last = format!("{last}; {disagreement}");
+            search.next(outcome, now, &mut lock(&self.cache))
+        };
+        // The remaining time when the latest call began.
+        let mut left = ends_at.saturating_sub(self.runtime.now());
+        let mut step = first.map_or(Ok(Step::Call), |outcome| next(search, outcome))?;
+        loop {
+            let node = search.node();
+            step = match step {
+                Step::Done(response) => return Ok(response),
+                Step::Call => {
+                    self.check_runtime()?;
+                    if self.runtime.now() < ends_at {
+                        search.use_cluster(self.cluster(ends_at).await?)?;
                     }
-                }
-                return Err(maybe_or(maybe, ClientError::Unavailable { reason: last }));
-            }
-            let tried = match first_call.take() {
-                Some(call) => call.outcome,
-                None => self.call(node, &request, &plan, now, left).await,
-            };
-            if let Outcome::Retry(_, reason) = &tried {
-                self.note_if_tls_refusal(Some(node), reason);
-            }
-            if matches!(tried, Outcome::Elsewhere(_) | Outcome::Retry(Obstacle::NoLeader, _)) {
-                // The node has answered, so its earlier refusal by TLS no longer explains a failure.
-                lock(&self.cache).tls_refusal.take_if(|(by, _)| by.is_none_or(|by| by == node));
-            }
-            if !matches!(tried, Outcome::Retry(Obstacle::Denied | Obstacle::Unreachable, _)) {
-                denied_since = None;
-            }
-            let pause = match tried {
-                Outcome::Answered(answer) => {
-                    return Ok(Answered { response: answer, resent: maybe.is_some() });
-                }
-                Outcome::Elsewhere(hint) => {
-                    // The leader cannot read the request, so calls to other nodes are of no use.
-                    if let Some(error) = incompatible.remove(&hint) {
-                        return Err(maybe_or(maybe, error));
-                    }
-                    last = format!("node {node} names node {hint} as the leader");
-                    route.hear(node);
-                    if !nodes.contains(&hint) {
-                        self.learn_from(node, left).await;
-                        nodes = self.members();
-                        if self.connector.nodes().contains(&hint) && !nodes.contains(&hint) {
-                            nodes.push(hint);
-                            nodes.sort_unstable();
-                        }
-                    }
-                    route.follow(&mut node, hint, &nodes)
-                }
-                Outcome::Retry(Obstacle::Unreachable, reason) => {
-                    last = reason;
-                    lock(&self.cache).forget(node, &nodes);
-                    unreachable.insert(node);
-                    route.next(&mut node, &nodes)
-                }
-                Outcome::Retry(Obstacle::Denied, reason) => {
                     let now = self.runtime.now();
-                    let (since, by) = denied_since.get_or_insert((now, BTreeSet::new()));
-                    let has_denied_before = !by.insert(node);
-                    let has_lasted = now.saturating_sub(*since) >= REFUSED_FOR_MAX;
-                    let most_nodes_deny = by.len() * 2 > nodes.len();
-                    if has_denied_before && has_lasted && most_nodes_deny {
-                        return Err(maybe_or(maybe, ClientError::Unavailable { reason }));
+                    left = ends_at.saturating_sub(now);
+                    if left.is_zero() {
+                        let disagreement =
+                            if search.was_attempted() { None } else { self.start_over() };
+                        return Err(search.time_out(disagreement));
                     }
-                    last.clone_from(&reason);
-                    refusal = Some(reason);
-                    lock(&self.cache).forget(node, &nodes);
-                    route.next(&mut node, &nodes)
+                    next(search, self.call(node, request, &plan, now, left).await)?
                 }
-                Outcome::Retry(Obstacle::TooManyConnections, reason) => {
-                    last.clone_from(&reason);
-                    refusal = Some(reason);
-                    route.was_attempted = true;
-                    route.next(&mut node, &nodes)
+                Step::LearnAddress(leader) => {
+                    self.learn_from(node, left).await;
+                    let has_address = self.connector.nodes().contains(&leader);
+                    search.learned(leader, has_address, self.members())?
                 }
-                Outcome::Retry(Obstacle::TooManyCalls, reason) => {
-                    last = reason;
-                    route.was_attempted = true;
-                    match self.await_room(node, &plan, left).await {
-                        true => None,
-                        false => route.next(&mut node, &nodes),
+                Step::AwaitRoom => search.waited(self.await_room(node, &plan, left).await)?,
+                Step::Pause { length, to_ask, calls_all } => {
+                    let left = ends_at.saturating_sub(self.runtime.now());
+                    if let Some(to_ask) = to_ask {
+                        self.learn_from(to_ask, left).await;
                     }
+                    // Another operation may have learned of new nodes, so the list is read again.
+                    search.use_nodes(if calls_all {
+                        self.connector.nodes()
+                    } else {
+                        self.members()
+                    });
+                    self.runtime.sleep(jitter(length, self.runtime.random()).min(left)).await;
+                    Step::Call
                 }
-                Outcome::Retry(Obstacle::NoLeader, reason) => {
-                    last = reason;
-                    route.hear(node);
-                    route.next(&mut node, &nodes)
-                }
-                Outcome::Retry(Obstacle::Busy, reason) => {
-                    last = reason;
-                    route.attempted_by(node);
-                    route.pause()
-                }
-                Outcome::Retry(Obstacle::NoRoom, reason) => {
-                    last = reason;
-                    route.attempted_by(node);
-                    route.pause_for_room()
-                }
-                Outcome::Maybe { reason, is_answer } => {
-                    lock(&self.cache).forget(node, &nodes);
-                    if is_answer {
-                        route.attempted_by(node);
-                    }
-                    if after_maybe == AfterMaybe::GiveUp {
-                        return Err(ClientError::Maybe { reason });
-                    }
-                    maybe = Some(reason);
-                    route.silent = Some(node);
-                    route.next(&mut node, &nodes)
-                }
-                Outcome::Incompatible(error) => {
-                    last = error.to_string();
-                    incompatible.insert(node, error);
-                    route.hear(node);
-                    route.next(&mut node, &nodes)
-                }
-                // An earlier call may have taken effect, although this one failed.
-                Outcome::Fatal(error) => return Err(maybe_or(maybe, error)),
             };
-            // If no reachable node can read the request, the client does not wait for the deadline.
-            let cannot_serve = |node| incompatible.contains_key(node) || unreachable.contains(node);
-            if nodes.iter().all(cannot_serve)
-                && let Some((_, error)) = incompatible.pop_last()
-            {
-                return Err(maybe_or(maybe, error));
-            }
-            if let Some(pause) = pause {
-                unreachable.clear();
-                let left = ends_at.saturating_sub(self.runtime.now());
-                let (to_ask, calls_all) = route.next_round();
-                if let Some(to_ask) = to_ask {
-                    self.learn_from(to_ask, left).await;
-                }
-                // Another operation may have learned of new nodes, so the list is read again.
-                nodes = if calls_all { self.connector.nodes() } else { self.members() };
-                if !nodes.contains(&node) {
-                    node = following(node, &nodes).unwrap_or(node);
-                }
-                self.runtime.sleep(jitter(pause, self.runtime.random()).min(left)).await;
-            }
         }
     }
 
@@ -448,12 +329,6 @@ impl Router {
         }
         self.runtime.sleep(left - wait).await;
         true
-    }
-
-    pub(super) fn note_if_tls_refusal(&self, by: Option<NodeId>, reason: &str) {
-        if Symptom::TlsRefusal.is_in(reason) {
-            lock(&self.cache).tls_refusal = Some((by, reason.to_owned()));
-        }
     }
 
     /// Handles an operation that no node has tried to carry out. Another cluster may have replaced
