@@ -23,6 +23,9 @@
 //! | `apply_schedule.rs` | when the applier starts, and on which thread |
 //! | `commit_schedule.rs` | when the machine's database commits |
 //! | `duties.rs` | everything that the node does by itself; add a periodic duty there |
+//! | `duties/gate.rs` | whether a command enters the log, waits or is refused |
+//! | `duties/succession.rs` | whether the leadership moves, and to which voter |
+//! | `duties/upgrade.rs` | which versions come into force |
 //! | `commit_notices.rs` | delays messages that carry only the commit index |
 //! | `lone_writes.rs` | which writes may block the driver's thread |
 //! | `fetches.rs` | limits the reads of old log entries |

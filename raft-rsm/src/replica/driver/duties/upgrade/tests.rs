@@ -1,4 +1,3 @@
-
 use super::*;
 use crate::replica::driver::fixtures::*;
 use crate::replica::driver::peer_message::shortened;
