@@ -27,8 +27,9 @@ pub enum ProposeError {
         /// The leader, if this node knows one.
         leader: Option<NodeId>,
     },
-    /// *Definitely not*: too many requests are pending at this node. Try again later.
-    #[error("too many requests are pending; try again later")]
+    /// *Definitely not*: too many requests are pending at this node, or the leader is not ready for the command.
+    /// For example, it may still restore its state, or try a migration. Try again later.
+    #[error("the node is overloaded, or not ready yet; try again later")]
     Busy,
     /// *Definitely not*, and a retry fails again: the command is longer than the limit.
     #[error("the command has {len} bytes, the limit is {max}")]

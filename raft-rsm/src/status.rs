@@ -390,6 +390,6 @@ pub struct Refused {
     /// Snapshots that this node offered as the leader, and that a follower refused because the
     /// image exceeds the follower's limit.
     pub snapshots_by_peers: u64,
-    /// Proposals, queries and administrative requests that the node answered with `Busy`.
+    /// Proposals, queries and administrative requests that the node answered with `Busy` because a queue was full.
     pub requests: u64,
 }

@@ -168,7 +168,10 @@ fn failed(node: NodeId, failure: Failure) -> Outcome {
     match failure {
         Failure::NotLeader { leader: Some(leader) } => Outcome::Elsewhere(leader),
         Failure::NotLeader { leader: None } => retry(Obstacle::NoLeader, "knows no leader"),
-        Failure::Busy => retry(Obstacle::Busy, IS_BUSY),
+        Failure::Busy => Outcome::Retry(
+            Obstacle::Busy,
+            format!("node {node} {IS_BUSY}: it is overloaded, or not ready yet"),
+        ),
         Failure::TooLarge { len, max } => Outcome::Fatal(ClientError::TooLarge { len, max }),
         Failure::Superseded => retry(Obstacle::NoLeader, "lost leadership"),
         Failure::Stopped => retry(Obstacle::NoLeader, "has stopped"),

@@ -93,7 +93,7 @@ impl Driver {
     }
 
     fn propose_due(&mut self) {
-        if self.proposals.release_short(&mut self.duties, &mut self.state) {
+        if self.proposals.release_short(&mut self.duties, &self.state) {
             self.propose_batch();
         }
         if self.state.options.large_command_bytes.is_some()

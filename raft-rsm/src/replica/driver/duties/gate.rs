@@ -40,6 +40,16 @@ pub(crate) enum Hold {
 }
 
 impl Hold {
+    fn reason(self) -> &'static str {
+        match self {
+            Hold::Founding => {
+                "the new cluster has not recorded its voters; check that they all run"
+            }
+            Hold::TryingMigration => "it tries a migration; wait for the result",
+            Hold::LoadingState => "it still restores its state or applies its log; wait for it",
+        }
+    }
+
     pub(crate) fn wait_max(state: &State) -> Duration {
         state.options.request_timeout
     }
@@ -59,6 +69,8 @@ pub(super) struct Gate {
     /// The latest term in which they have waited, and the end of that wait.
     waited_in: Term,
     waits_until: Duration,
+    /// The latest hold that the node has logged, with its term.
+    logged: Option<(Term, Hold)>,
 }
 
 impl Gate {
@@ -88,9 +100,14 @@ impl Duties {
         }
     }
 
-    /// Returns the error for a command that has exceeded a limit of its [`Hold`].
-    pub(crate) fn refuse_held(&mut self, _: Hold, state: &mut State) -> ProposeError {
-        state.refused.requests += 1;
+    /// Returns the error for a command that has exceeded a limit of its [`Hold`]. Clients of all releases repeat a
+    /// command after `Busy`. That error cannot name the reason, so the log does, once. The refusal does not count
+    /// as overload.
+    pub(crate) fn refuse_held(&mut self, hold: Hold, state: &State) -> ProposeError {
+        let refusal = (state.node.term(), hold);
+        if self.gate.logged.replace(refusal) != Some(refusal) {
+            tracing::warn!(node = %state.node.id(), "the leader is not ready for commands yet: {}", hold.reason());
+        }
         ProposeError::Busy
     }
 
