@@ -51,6 +51,9 @@ use crate::codec::refusal::{NOT_IMPLEMENTED, Symptom};
 use crate::identity::GroupId;
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
+/// A node remembers at most this many results of [`Transport::take_foreign_peer`].
+pub(crate) const FOREIGN_PEERS_MAX: usize = 64;
+
 /// Carries packets between nodes, and passes client requests to a [`Service`]. The suite
 /// [`crate::testing::transport`] checks the rules in the documentation of this trait.
 ///
@@ -139,8 +142,9 @@ pub trait Transport: Send + Sync + 'static {
     ///
     /// This detects a node that has lost its disk, and has then founded a new cluster alone instead of
     /// rejoining its old one. A node that has founded its cluster alone and is dialled by a foreign peer was
-    /// probably a member of that peer's cluster. The node is then not ready, and refuses all commands until it
-    /// is restarted. So report only a peer that is authorized as a node.
+    /// probably a member of that peer's cluster. The node is then not ready, and refuses all commands until the
+    /// reported peers have joined its cluster, or until it is restarted. So report only a peer that is authorized
+    /// as a node. If there are several, return one in each call.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }

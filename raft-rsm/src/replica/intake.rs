@@ -47,8 +47,9 @@ pub(crate) enum Completion {
     /// A call of [`crate::Raft::followers`]. It is not a `Request`, because a node that refuses requests as
     /// `Busy` must still answer it.
     AskFollowers(oneshot::Sender<Vec<FollowerStatus>>),
-    /// Another cluster has this founder as a member: see `start/auto/claims.rs`.
-    Claimed,
+    /// These nodes of another cluster have this founder as a member: see `start/auto/claims.rs`. The answer lists
+    /// those that have not joined this cluster since.
+    Claimed(Vec<NodeId>, oneshot::Sender<Vec<NodeId>>),
     /// The node must stop.
     Stop(StopReason),
 }

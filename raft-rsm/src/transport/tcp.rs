@@ -130,7 +130,7 @@ macro_rules! transport_and_connector {
             }
 
             fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
-                crate::sync::lock(&self.0.foreign_peer).take()
+                crate::sync::lock(&self.0.foreign_peers).pop_first()
             }
 
             fn tls_status(&self) -> Option<TlsStatus> {

@@ -220,7 +220,10 @@ impl Driver {
             Completion::AskFollowers(respond) => {
                 drop(respond.send(duties.follower_statuses(state)))
             }
-            Completion::Claimed => duties.set_claimed(),
+            Completion::Claimed(claimants, respond) => {
+                duties.set_claimants(claimants);
+                let _ = respond.send(duties.claimants(state).to_vec());
+            }
             Completion::NoReplica(host) => duties.host_lacks_replica(host, state),
             Completion::Stop(StopReason::Shutdown) => {
                 self.propose_all();

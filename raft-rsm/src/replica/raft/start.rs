@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
 use raft_core::{Configuration, Incarnation, Node, NodeId, Restored};
 
@@ -292,9 +293,12 @@ impl Raft<()> {
         }
     }
 
-    /// Makes the node refuse all further commands.
-    pub(crate) fn set_claimed(&self) {
-        self.handle.intake.complete(Completion::Claimed);
+    /// Makes the node refuse commands until all `claimants` have joined its cluster. The result lists those that
+    /// have not joined yet.
+    pub(crate) fn set_claimants(&self, claimants: Vec<NodeId>) -> oneshot::Receiver<Vec<NodeId>> {
+        let (respond, remaining) = oneshot::channel();
+        self.handle.intake.complete(Completion::Claimed(claimants, respond));
+        remaining
     }
 
     pub(crate) fn wait_kind(&self) -> Option<WaitKind> {

@@ -1,12 +1,18 @@
 //! Detects that a node has founded a cluster alone, although it is a member of another cluster. The node then
-//! refuses commands, because the remedy deletes them. It also sets `Status::waits_for`, so that it does not
+//! refuses commands, because a remedy may delete them. It also sets `Status::waits_for`, so that it does not
 //! count as ready.
 //!
 //! Suppose that a cluster began with only this node and has grown since, but the node's list of nodes
 //! (`Cluster`) still contains only the node itself. If the node loses its disk, it founds a second cluster,
 //! which has none of the data. The node's former peers keep dialling the node, and so reveal that they still
 //! consider it a member of their cluster. This file calls such a connection attempt a *claim*.
+//!
+//! The node cannot tell which side has the real data. An operator who grows a cluster of one node may start the
+//! new nodes as a new cluster by mistake, and then they claim the old node. So a claim ends once its node has
+//! joined this cluster (`replica/driver/duties/gate.rs`).
 
+use std::collections::BTreeMap;
+use std::iter;
 use std::pin::pin;
 
 use futures::future::select;
@@ -16,29 +22,36 @@ use super::Automatic;
 use super::decision::founding_id;
 use super::rejoin::{LOOK_AGAIN, all_members};
 use crate::replica::wait::Wait;
-use crate::{Cluster, Identity, Raft, Status};
+use crate::transport::FOREIGN_PEERS_MAX;
+use crate::{Cluster, ClusterId, Identity, NodeId, Raft, Status};
 
-/// The reason why the node is not ready, once it has seen a claim. A claim lasts until the node stops, because
-/// the other cluster may be down just while an operator looks for the cause.
+/// The nodes that claim this node, each with its cluster.
 #[derive(Default)]
-pub(super) struct Claim(Option<String>);
+pub(super) struct Claims(BTreeMap<NodeId, ClusterId>);
 
-impl Claim {
-    /// Returns the reason to show in `Status::waits_for`, or `None` if no other cluster has claimed this node.
-    pub(super) fn check(&mut self, raft: &Raft<()>, own: Identity) -> Option<Wait> {
-        if self.0.is_none()
-            && let Some((cluster, peer)) = raft.take_foreign_peer()
-            && is_sole_founder(&raft.status(), own)
-        {
-            raft.set_claimed();
-            self.0 = Some(format!(
-                "an operator: this node has founded a cluster alone, but node {peer} of cluster {cluster} has it as a \
-                 member, so it accepts no commands; to return to that cluster, stop this node, move its directory \
-                 away, and start it with an empty one and a list of all members; to stay alone, remove this node \
-                 there, and restart it"
-            ));
+impl Claims {
+    /// Returns the reason to show in `Status::waits_for`, or `None` if no claim stands.
+    pub(super) async fn check(&mut self, raft: &Raft<()>, own: Identity) -> Option<Wait> {
+        let room = FOREIGN_PEERS_MAX - self.0.len();
+        for (cluster, peer) in iter::from_fn(|| raft.take_foreign_peer()).take(room) {
+            if !self.0.is_empty() || is_sole_founder(&raft.status(), own) {
+                self.0.insert(peer, cluster);
+            }
         }
-        self.0.clone().map(Wait::for_cluster)
+        if !self.0.is_empty()
+            && let Ok(remaining) = raft.set_claimants(self.0.keys().copied().collect()).await
+        {
+            self.0.retain(|peer, _| remaining.contains(peer));
+        }
+        let (peer, cluster) = self.0.first_key_value()?;
+        Some(Wait::for_cluster(format!(
+            "an operator: this node has founded a cluster alone, but node {peer} of cluster {cluster} has it as a \
+             member, so it accepts no commands; if your data is on this node, the other nodes were probably started \
+             with --init by mistake: stop them, move their directories away, start them with --join, and add them, \
+             which ends this wait; if your data is in that cluster, stop this node, move its directory away, and \
+             start it with an empty one and a list of all members; to stay alone, stop the other nodes or remove \
+             this node there, and restart it"
+        )))
     }
 }
 
@@ -64,10 +77,10 @@ impl Automatic {
         let runtime = self.runtime.clone();
         let task = async move {
             let watch = async {
-                let mut claim = Claim::default();
+                let mut claims = Claims::default();
                 loop {
                     self.runtime.sleep(LOOK_AGAIN).await;
-                    raft.set_waits_for(claim.check(&raft, own));
+                    raft.set_waits_for(claims.check(&raft, own).await);
                 }
             };
             select(pin!(raft.stopped()), pin!(watch)).await;

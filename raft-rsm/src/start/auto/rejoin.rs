@@ -10,7 +10,7 @@ use futures::future::select;
 use raft_core::{Configuration, Member};
 use tracing::Instrument;
 
-use super::claims::Claim;
+use super::claims::Claims;
 use super::decision::Own;
 use super::round::{Asker, request};
 use super::{ASK_AGAIN, Automatic};
@@ -61,7 +61,7 @@ impl Automatic {
         // The last log index at the moment when this incarnation first appeared in the configuration. Once this
         // index is committed, so is the node's membership.
         let mut placed_at = None;
-        let mut claim = Claim::default();
+        let mut claims = Claims::default();
         loop {
             let status = raft.status();
             let is_placed = has_place(&status.configuration, &own);
@@ -70,7 +70,7 @@ impl Automatic {
             placed_at = is_placed.then(|| placed_at.map_or(last, |index| last.min(index)));
             let is_committed = placed_at.is_some_and(|index| index <= status.commit);
             if is_committed {
-                raft.set_waits_for(claim.check(raft, identity));
+                raft.set_waits_for(claims.check(raft, identity).await);
             }
             if !is_placed || status.leader.is_none() {
                 let text = self.ask_for_place(&own, &status, &mut asker).await;

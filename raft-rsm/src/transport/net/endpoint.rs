@@ -1,6 +1,6 @@
 //! A node's transport: its start and shutdown, and one [`Link`] for each peer in its peer list.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
@@ -42,9 +42,9 @@ pub(crate) struct Endpoint {
     /// The peers' addresses from `TcpOptions::peers`. The node falls back on such an address if the peer does
     /// not answer at any other.
     given: Cluster,
-    /// The cluster id and node id of the most recently refused foreign peer. Such a peer belongs to another
+    /// The refused foreign peers that the node has not taken yet. Such a peer belongs to another
     /// cluster, but was trying to reach a node with this node's id.
-    pub(crate) foreign_peer: Mutex<Option<(ClusterId, NodeId)>>,
+    pub(crate) foreign_peers: Mutex<BTreeSet<(ClusterId, NodeId)>>,
     /// `None` after the shutdown has begun.
     listener: Mutex<Option<Arc<PacedListener>>>,
     /// The listen address and its sockets: see `own_name.rs`. `None` unless the node listens on a host name.
@@ -87,7 +87,7 @@ impl Endpoint {
         let has_name = local_address.is_some_and(|bound| !bound.ip().is_unspecified())
             && options.listen.parse::<SocketAddr>().is_err();
         let endpoint = Arc::new(Endpoint {
-            foreign_peer: Mutex::default(),
+            foreign_peers: Mutex::default(),
             named_port: has_name.then_some((options.listen, sockets)),
             identity: options.identity,
             accepted: Mutex::new(Accepted::new()),

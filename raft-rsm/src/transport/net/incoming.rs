@@ -18,6 +18,7 @@ use super::reader::{FrameReader, ReadError};
 use super::runs::{Connected, Process, RunId};
 use crate::codec::refusal::NO_DATA;
 use crate::sync::{OnDrop, lock};
+use crate::transport::FOREIGN_PEERS_MAX;
 use crate::{ClusterId, Identity, Incarnation, Principal};
 
 /// The wait after a failed accept. The usual cause is too many open files, which is temporary.
@@ -139,20 +140,22 @@ async fn answer_hello(
 ) -> Option<(Admission, Option<Connected>)> {
     let context = &endpoint.context;
     let dialler = &hello.dialler;
-    let (identity, admitted) = match authorize(endpoint, &reader.connection, hello) {
-        Ok(client) => {
-            let admitted = async {
-                hello.judge(&endpoint.identity, endpoint.peer_version())?;
-                let run = admit_run(endpoint, reader, dialler).await?;
-                Ok((admit(endpoint, &reader.connection, dialler, client)?, run))
-            };
-            let admitted = admitted.await.inspect_err(|refused: &Refused| {
+    let (identity, admitted) =
+        match authorize(endpoint, &reader.connection, hello) {
+            Ok(client) => {
+                let admitted = async {
+                    hello.judge(&endpoint.identity, endpoint.peer_version())?;
+                    let run = admit_run(endpoint, reader, dialler).await?;
+                    Ok((admit(endpoint, &reader.connection, dialler, client)?, run))
+                };
+                let admitted = admitted.await.inspect_err(|refused: &Refused| {
                 context.counters.refuse(refused.refusal);
                 if let (Refusal::WrongCluster, Dialler::Peer { node, .. }) =
                     (refused.refusal, dialler)
                     && hello.to == Some(endpoint.identity.node)
                 {
-                    *lock(&endpoint.foreign_peer) = hello.cluster.map(|cluster| (cluster, *node));
+                    let mut peers = lock(&endpoint.foreign_peers);
+if peers.len() < FOREIGN_PEERS_MAX { peers.extend(hello.cluster.map(|cluster| (cluster, *node))); }
                 }
                 if endpoint.context.may_warn(&format!("{:?}", refused.refusal)) {
                     let me = endpoint.identity.node;
@@ -160,10 +163,10 @@ async fn answer_hello(
                     tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");
                 }
             });
-            (endpoint.identity, admitted)
-        }
-        Err(refused) => (UNDISCLOSED, Err(refused)),
-    };
+                (endpoint.identity, admitted)
+            }
+            Err(refused) => (UNDISCLOSED, Err(refused)),
+        };
     let verdict = admitted.as_ref().map(drop).map_err(Refused::clone);
     let mut batch = WriteBatch::default();
     batch.short_frame(FrameKind::HelloAnswer, |out| {

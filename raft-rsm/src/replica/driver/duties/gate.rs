@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use raft_core::{EntryId, Term};
+use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::Duties;
 use super::succession::stays_leader;
@@ -62,8 +62,8 @@ impl Hold {
 
 #[derive(Default)]
 pub(super) struct Gate {
-    /// Whether another cluster has this node as a member: see `start/auto/claims.rs`.
-    is_claimed: bool,
+    /// The nodes of another cluster that has this node as a member: see `start/auto/claims.rs`.
+    claimants: Vec<NodeId>,
     /// Whether the commands of a new cluster wait for its first version.
     awaits_first_version: bool,
     /// The latest term in which they have waited, and the end of that wait.
@@ -127,8 +127,15 @@ impl Duties {
         }
     }
 
-    pub(crate) fn set_claimed(&mut self) {
-        self.gate.is_claimed = true;
+    pub(crate) fn set_claimants(&mut self, claimants: Vec<NodeId>) {
+        self.gate.claimants = claimants;
+    }
+
+    /// Returns the nodes whose claims still stand. A claim ends only when its node has joined this cluster. Silence
+    /// proves nothing, because the other cluster may be down just while an operator looks for the cause.
+    pub(crate) fn claimants(&mut self, state: &State) -> &[NodeId] {
+        self.gate.claimants.retain(|id| !has_joined(*id, state));
+        &self.gate.claimants
     }
 
     /// Adds a command that is not held to the log, unless [`Duties::admit`] or the core refuses it. [`convert`]
@@ -150,7 +157,7 @@ impl Duties {
 
     /// Checks the leader's reasons for a refusal, in their order.
     fn admit(&mut self, draft: &mut Draft, state: &mut State) -> Result<(), ProposeError> {
-        if self.gate.is_claimed {
+        if !self.gate.claimants.is_empty() && !self.claimants(state).is_empty() {
             return Err(ProposeError::NotAdmitted { problem: CLAIMED.to_owned() });
         }
         // A leader without a successor is about to stop, so it could not tell the outcome of a further command.
@@ -208,6 +215,20 @@ impl Duties {
     }
 }
 
+/// Returns whether the node `id` has stored entries of this cluster. A node becomes a voter only after it has done
+/// so, but an operator can add a learner that has never run. A follower does not know a learner's progress, and
+/// relies on its incarnation.
+fn has_joined(id: NodeId, state: &State) -> bool {
+    let members = state.node.configuration();
+    let has_entries = match state.leads() {
+        true => {
+            state.node.status().peers.iter().any(|it| it.id == id && it.matched > LogIndex::ZERO)
+        }
+        false => members.member(id).is_some_and(|it| it.incarnation.is_some()),
+    };
+    members.is_voter(id) || has_entries
+}
+
 /// Refuses a new session if the table of sessions is full. Otherwise each attempt would become an entry that all
 /// nodes store and then refuse, and clients repeat refused requests. A named command passes even if the table of
 /// names is full, because it may be a repetition, which must get the stored response.
@@ -243,3 +264,6 @@ fn convert(error: raft_core::ProposeError, overhead: usize, state: &mut State) -
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
