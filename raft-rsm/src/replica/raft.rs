@@ -297,6 +297,9 @@ impl<M: StateMachine> Raft<M> {
     /// [priority](Options::priority) among these, and else the one with the longest log. Returns the new
     /// leader.
     ///
+    /// If the target only restores its state or lags, the leader goes on serving, and waits for it. The wait lasts
+    /// at most 5 s, and at most half of [`Options::request_timeout`]. A lagging leader accepts a lagging target.
+    ///
     /// The leader refuses proposals during the transfer, which takes at most one election timeout.
     ///
     /// # Errors

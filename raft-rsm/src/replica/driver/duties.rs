@@ -90,7 +90,7 @@ use self::warnings::Warnings;
 use super::callers::Callers;
 use super::state::State;
 use super::{StateLocation, Stored};
-use crate::error::StopReason;
+use crate::error::{StopReason, TransferError};
 use crate::replica::snapshot_transfer::receiving::Chunks;
 use crate::status::TlsStatus;
 use crate::storage::room::Claim;
@@ -204,6 +204,7 @@ impl Duties {
             || self.membership.is_changing(state)
             || (self.tick_entries.has_work(state) && !self.upgrade.is_trying(state))
             || self.priorities.has_work(state)
+            || self.succession.has_work()
             || self.sending.has_work()
             || self.snapshots.has_work(state, &self.disk_space)
             || self.catch_ups.has_work(state)
@@ -270,6 +271,8 @@ impl Duties {
         let disk_at = self.disk_space.run(state);
         let followers_at = self.followers.run(state);
         self.review_health(state);
+        let (succession, view) = self.succession();
+        succession.run(view, state, callers);
         let judge = |target: &Configuration, state: &State| {
             self.health.check_change(target, state, &self.followers)
         };
@@ -284,6 +287,7 @@ impl Duties {
             self.health.next_deadline(),
             membership_at,
             ticks_at,
+            self.succession.next_deadline(),
             self.shutdown.next_deadline(),
             self.priorities.run(state, self.health.own().is_some()),
             self.warnings.run(state),
@@ -390,6 +394,7 @@ impl Duties {
 
     pub(super) fn stop(&mut self) {
         self.membership.stop();
+        self.succession.refuse_waiting(TransferError::Stopped);
         self.sending.clear();
     }
 }

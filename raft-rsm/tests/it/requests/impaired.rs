@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use futures::future::join;
 use raft_rsm::{
-    Context, Impairment, MembershipChange, NodeId, Options, SnapshotView, StateMachine,
-    TransferError, block_on,
+    Context, Impairment, MembershipChange, NodeId, Options, SnapshotView, StateMachine, block_on,
 };
 use test_support::eventually;
 
@@ -86,17 +85,24 @@ fn with_restoring_followers(kind: Kind, count: usize) -> (Site<Slow>, Blocked) {
 fn leader_shuts_down_in_favour_of_the_healthy_voter(kind: Kind) {
     let (site, blocked) = with_restoring_followers(kind, 1);
     let leader = site.leader();
-    let restoring = blocked.lock().unwrap()[0];
-    assert_eq!(
-        block_on(leader.transfer_leadership(Some(restoring))),
-        Err(TransferError::NoCandidate)
-    );
     let term = leader.status().term;
     block_on(leader.shutdown());
     let successor = site.leader();
     assert_eq!((block_on(successor.propose(())), successor.status().term), (Ok(2), term.next()));
     blocked.lock().unwrap().clear();
     eventually("the recovery", || successor.status().impaired.is_empty().then_some(()));
+}
+
+fn transfer_waits_until_its_target_has_restored(kind: Kind) {
+    let (site, blocked) = with_restoring_followers(kind, 1);
+    let leader = site.leader();
+    let restoring = blocked.lock().unwrap()[0];
+    let meanwhile = async {
+        assert_eq!(leader.propose(()).await, Ok(2));
+        blocked.lock().unwrap().clear();
+    };
+    let (transferred, ()) = block_on(join(leader.transfer_leadership(Some(restoring)), meanwhile));
+    assert_eq!(transferred, Ok(restoring));
 }
 
 fn removal_of_the_leader_waits_for_a_voter_that_can_lead(kind: Kind) {
@@ -132,6 +138,7 @@ fn restoring_leader_hands_over_once_a_voter_can_serve(kind: Kind) {
 
 on_both! {
     leader_shuts_down_in_favour_of_the_healthy_voter
+    transfer_waits_until_its_target_has_restored
     removal_of_the_leader_waits_for_a_voter_that_can_lead
     restoring_leader_hands_over_once_a_voter_can_serve
 }

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use raft_core::{LogIndex, NodeId, Replication};
 
+use super::NEVER;
 use super::catch_up::CatchUps;
 use super::disk_space::DiskSpace;
 use super::followers::Followers;
@@ -41,6 +42,10 @@ const TRANSFER_EACH_TIMEOUTS: u32 = 4;
 
 /// For this many election timeouts, a leader that an operator has chosen ignores the priorities.
 const CHOSEN_TIMEOUTS: u32 = 120;
+
+/// How long an operator's transfer waits for a target that restores or lags. A default client waits twice as long,
+/// so it still learns of a refusal.
+const TARGET_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Why this leader may want to give up its role.
 #[derive(Copy, Clone, Debug)]
@@ -69,12 +74,20 @@ pub(super) struct View<'a> {
 
 #[derive(Default)]
 pub(super) struct Succession {
-    /// The transfer that a caller has requested.
+    /// The request of a caller, until its transfer begins.
+    waiting: Option<Box<Waiting>>,
+    /// The transfer that has begun for a caller.
     transfer: Option<Transfer>,
     /// Until this time, an impairment causes no transfer.
     impairments_paused_until: Duration,
     /// Until this time, no voter may begin to take over because of its priority.
     priorities_paused_until: Duration,
+}
+
+struct Waiting {
+    chosen: Option<NodeId>,
+    caller: TransferCaller,
+    until: Duration,
 }
 
 struct Transfer {
@@ -133,10 +146,11 @@ impl Succession {
         match reason {
             Reason::Shutdown => view.successors(state),
             Reason::Operator(chosen) => {
-                let mut targets = view.successors(state);
-                targets.retain(|id| chosen.is_none_or(|chosen| chosen == *id));
-                targets.retain(|id| view.health.of(*id).is_none());
-                targets
+                // Under heavy load all voters lag, and a lagging successor is no worse than this leader.
+                let tolerated = view.health.own().filter(|own| *own == Impairment::Lagging);
+                let serves =
+                    |id: &NodeId| view.health.of(*id).is_none_or(|it| Some(it) == tolerated);
+                view.requested(chosen, state).filter(serves).collect()
             }
             Reason::Impaired(own) if !self.leaves_for(own, view, state) => Vec::new(),
             Reason::Impaired(_) | Reason::MachineHangs(_) => {
@@ -166,7 +180,7 @@ impl Succession {
         state.now < self.priorities_paused_until
     }
 
-    /// Begins a transfer for a caller, or tells the caller why there is none.
+    /// Takes the request of a caller. It replaces an earlier request that still waits for its target.
     pub(super) fn transfer(
         &mut self,
         chosen: Option<NodeId>,
@@ -175,15 +189,48 @@ impl Succession {
         state: &mut State,
         callers: &mut Callers,
     ) {
+        self.refuse_waiting(TransferError::NoCandidate);
+        let until = state.after(TARGET_WAIT_MAX.min(state.options.request_timeout / 2));
+        self.waiting = Some(Box::new(Waiting { chosen, caller, until }));
+        self.run(view, state, callers);
+    }
+
+    /// Begins the transfer that a caller waits for, or tells the caller why there is none. The request goes on
+    /// waiting while a target only has to apply its log, as it does just after its restart.
+    pub(super) fn run(&mut self, view: View<'_>, state: &mut State, callers: &mut Callers) {
+        let Some(waiting) = self.waiting.take() else { return };
+        let chosen = waiting.chosen;
         let Some(to) = self.hand_over(Reason::Operator(chosen), view, state) else {
-            return caller.answer(Err(refusal(chosen, state).into()));
+            let recovers = |id| {
+                matches!(view.health.of(id), Some(Impairment::Restoring | Impairment::Lagging))
+            };
+            let may_wait = stays_leader(state) && state.now < waiting.until;
+            match may_wait && view.requested(chosen, state).any(recovers) {
+                true => self.waiting = Some(waiting),
+                false => waiting.caller.answer(Err(refusal(chosen, state).into())),
+            }
+            return;
         };
         // The core runs only one transfer at a time, and has just accepted this one. So an earlier transfer
         // that is still in `self.transfer` must have failed.
         if let Some(earlier) = self.transfer.replace(Transfer { to, is_chosen: chosen.is_some() }) {
             callers.transfer_ended(earlier.result(None));
         }
-        callers.add_transfer(caller, to, state);
+        callers.add_transfer(waiting.caller, to, state);
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    pub(super) fn next_deadline(&self) -> Duration {
+        self.waiting.as_ref().map_or(NEVER, |waiting| waiting.until)
+    }
+
+    pub(super) fn refuse_waiting(&mut self, error: TransferError) {
+        if let Some(waiting) = self.waiting.take() {
+            waiting.caller.answer(Err(error));
+        }
     }
 
     /// Answers the caller of a transfer that has ended.
@@ -218,6 +265,11 @@ impl View<'_> {
             Reverse((answers, has_log, fitness(self.health.of(id)), priority, peer.matched, id))
         });
         peers.into_iter().map(|peer| peer.id).collect()
+    }
+
+    /// Returns the successors that an operator's request allows.
+    fn requested(self, chosen: Option<NodeId>, state: &State) -> impl Iterator<Item = NodeId> {
+        self.successors(state).into_iter().filter(move |id| chosen.is_none_or(|it| it == *id))
     }
 
     /// Returns the best successor, if that voter is known to be able to serve.

@@ -1,5 +1,6 @@
 use super::*;
 use crate::error::StopReason;
+use crate::replica::driver::duties::Duties;
 use crate::replica::driver::fixtures::*;
 
 #[test]
@@ -36,4 +37,63 @@ fn leader_stops_after_the_handover_and_a_follower_at_once() {
     exchange(&mut state, &mut others);
     assert_eq!(duties.settle(&state, &mut callers), Err(StopReason::Shutdown));
     assert_eq!(receipt.result(), Some(Ok(NodeId(3))));
+}
+
+/// Asks the leader for a transfer to node 3, which has this impairment.
+fn transfer_to_impaired(
+    impairment: Impairment,
+    duties: &mut Duties,
+    state: &mut State,
+) -> Receipt<NodeId, TransferError> {
+    let (caller, receipt) = caller();
+    duties.health.take_report(NodeId(3), Some(impairment), state);
+    duties.transfer(Some(NodeId(3)), caller, state, &mut Callers::default());
+    receipt
+}
+
+#[test]
+fn transfer_waits_only_for_a_target_that_may_recover() {
+    for (impairment, waits) in [
+        (Impairment::Restoring, true),
+        (Impairment::Lagging, true),
+        (Impairment::DiskFull, false),
+        (Impairment::MachineHangs, false),
+        (Impairment::RefusesClients, false),
+    ] {
+        let mut state = leader();
+        let mut duties = duties(&mut state, None);
+        let mut receipt = transfer_to_impaired(impairment, &mut duties, &mut state);
+        if waits {
+            assert_eq!(receipt.result(), None);
+            state.now = duties.succession.next_deadline();
+            duties.run(&mut state, &mut Callers::default(), None, false);
+        }
+        assert_eq!(receipt.error(), Some(TransferError::NoCandidate));
+        assert!(stays_leader(&state));
+    }
+}
+
+#[test]
+fn waiting_transfer_ends_with_the_next_request_or_a_stop() {
+    let mut state = leader();
+    let mut duties = duties(&mut state, None);
+    let mut first = transfer_to_impaired(Impairment::Restoring, &mut duties, &mut state);
+    let mut second = transfer_to_impaired(Impairment::Restoring, &mut duties, &mut state);
+    assert_eq!(first.error(), Some(TransferError::NoCandidate));
+    duties.stop();
+    assert_eq!(second.error(), Some(TransferError::Stopped));
+}
+
+#[test]
+fn lagging_leader_transfers_to_a_lagging_voter() {
+    let (mut state, mut others) = leader_with_followers();
+    let mut duties = duties(&mut state, None);
+    state.propose(command(1)).unwrap();
+    exchange(&mut state, &mut others);
+    for _ in 0..2 {
+        duties.health.heartbeat_answered(NodeId(3), &state);
+        state.now += 2 * SECOND;
+    }
+    transfer_to_impaired(Impairment::Lagging, &mut duties, &mut state);
+    assert_eq!(state.node.transferring(), Some(NodeId(3)));
 }
