@@ -28,7 +28,7 @@ pub enum ProposeError {
         leader: Option<NodeId>,
     },
     /// *Definitely not*: too many requests are pending at this node, or the leader is not ready for the command.
-    /// For example, it may still restore its state, or try a migration. Try again later.
+    /// For example, it is still restoring its state, or trying a migration. Try again later.
     #[error("the node is overloaded, or not ready yet; try again later")]
     Busy,
     /// *Definitely not*, and a retry fails again: the command is longer than the limit.
@@ -346,7 +346,7 @@ pub enum TransferError {
     },
     /// Leadership can only go to another voter that has responded to the leader within the last election
     /// timeout, and is not [impaired](crate::Status::impaired). There is no such voter, or the requested node
-    /// is not such a voter.
+    /// is not such a voter. [`crate::Raft::transfer_leadership`] says how the leader treats a restore or a lag.
     #[error(
         "no suitable voter can take over leadership: the node is not another voter, was not heard lately, or cannot serve"
     )]

@@ -335,7 +335,7 @@ impl Driver {
             let Pending { queries, others } = self.callers.pending();
             let summary = RoundSummary {
                 is_review,
-                has_callers: queries.count + others > 0,
+                has_callers: queries.count + others > 0 || self.duties.have_waiting_caller(),
                 has_commit_notices: self.notices.are_waiting(),
             };
             let round = &mut Round::new(&mut self.state, &mut self.duties);

@@ -90,7 +90,7 @@ use self::warnings::Warnings;
 use super::callers::Callers;
 use super::state::State;
 use super::{StateLocation, Stored};
-use crate::error::{StopReason, TransferError};
+use crate::error::StopReason;
 use crate::replica::snapshot_transfer::receiving::Chunks;
 use crate::status::TlsStatus;
 use crate::storage::room::Claim;
@@ -204,7 +204,7 @@ impl Duties {
             || self.membership.is_changing(state)
             || (self.tick_entries.has_work(state) && !self.upgrade.is_trying(state))
             || self.priorities.has_work(state)
-            || self.succession.has_work()
+            || self.succession.has_waiting_caller()
             || self.sending.has_work()
             || self.snapshots.has_work(state, &self.disk_space)
             || self.catch_ups.has_work(state)
@@ -270,9 +270,10 @@ impl Duties {
         self.upgrade_at = self.upgrade.run(state);
         let disk_at = self.disk_space.run(state);
         let followers_at = self.followers.run(state);
-        self.review_health(state);
+        self.update_health(state);
         let (succession, view) = self.succession();
         succession.run(view, state, callers);
+        self.hand_over_if_impaired(state);
         let judge = |target: &Configuration, state: &State| {
             self.health.check_change(target, state, &self.followers)
         };
@@ -331,9 +332,7 @@ impl Duties {
         self.health.run(state, signs, &self.disk_space);
     }
 
-    /// A leader that cannot serve hands over, if another voter can.
-    fn review_health(&mut self, state: &mut State) {
-        self.update_health(state);
+    fn hand_over_if_impaired(&mut self, state: &mut State) {
         if let Some(own) = self.health.own() {
             self.hand_over(Reason::Impaired(own), state);
         }
@@ -394,7 +393,7 @@ impl Duties {
 
     pub(super) fn stop(&mut self) {
         self.membership.stop();
-        self.succession.refuse_waiting(TransferError::Stopped);
+        self.succession.stop();
         self.sending.clear();
     }
 }

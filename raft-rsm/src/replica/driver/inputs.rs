@@ -1,6 +1,12 @@
 //! Phase 1 of a round: passes the inputs to the core. The inputs are the time, the I/O results, the applier's
-//! reports and the packets. Each `Node::step` here is what Raft gets of an input. The calls of `self.duties`
-//! tell the background jobs of it (`duties/events.rs`).
+//! reports and the packets. Raft gets an input through the `Node::step` in its branch here. The calls of
+//! `duties` tell the background jobs of the input (`duties/events.rs`).
+//!
+//! Three inputs reach the core only through a duty:
+//!
+//! - `Report::SnapshotTaken` becomes `Input::SnapshotTaken`, which compacts the log.
+//! - `Completion::SnapshotSent` becomes `Input::SnapshotSent`, which lets the replication to that follower go on.
+//! - `Completion::PeerStatus` limits the votes of a node that may have started on an old copy of its data.
 
 use std::time::Duration;
 

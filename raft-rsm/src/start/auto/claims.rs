@@ -50,7 +50,7 @@ impl Claims {
              with --init by mistake: stop them, move their directories away, start them with --join, and add them, \
              which ends this wait; if your data is in that cluster, stop this node, move its directory away, and \
              start it with an empty one and a list of all members; to stay alone, stop the other nodes or remove \
-             this node there, and restart it"
+             this node there, and then restart this node"
         )))
     }
 }

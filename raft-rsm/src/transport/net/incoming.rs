@@ -140,22 +140,20 @@ async fn answer_hello(
 ) -> Option<(Admission, Option<Connected>)> {
     let context = &endpoint.context;
     let dialler = &hello.dialler;
-    let (identity, admitted) =
-        match authorize(endpoint, &reader.connection, hello) {
-            Ok(client) => {
-                let admitted = async {
-                    hello.judge(&endpoint.identity, endpoint.peer_version())?;
-                    let run = admit_run(endpoint, reader, dialler).await?;
-                    Ok((admit(endpoint, &reader.connection, dialler, client)?, run))
-                };
-                let admitted = admitted.await.inspect_err(|refused: &Refused| {
+    let (identity, admitted) = match authorize(endpoint, &reader.connection, hello) {
+        Ok(client) => {
+            let admitted = async {
+                hello.judge(&endpoint.identity, endpoint.peer_version())?;
+                let run = admit_run(endpoint, reader, dialler).await?;
+                Ok((admit(endpoint, &reader.connection, dialler, client)?, run))
+            };
+            let admitted = admitted.await.inspect_err(|refused: &Refused| {
                 context.counters.refuse(refused.refusal);
                 if let (Refusal::WrongCluster, Dialler::Peer { node, .. }) =
                     (refused.refusal, dialler)
                     && hello.to == Some(endpoint.identity.node)
                 {
-                    let mut peers = lock(&endpoint.foreign_peers);
-if peers.len() < FOREIGN_PEERS_MAX { peers.extend(hello.cluster.map(|cluster| (cluster, *node))); }
+                    note_foreign_peer(endpoint, hello, *node);
                 }
                 if endpoint.context.may_warn(&format!("{:?}", refused.refusal)) {
                     let me = endpoint.identity.node;
@@ -163,10 +161,10 @@ if peers.len() < FOREIGN_PEERS_MAX { peers.extend(hello.cluster.map(|cluster| (c
                     tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");
                 }
             });
-                (endpoint.identity, admitted)
-            }
-            Err(refused) => (UNDISCLOSED, Err(refused)),
-        };
+            (endpoint.identity, admitted)
+        }
+        Err(refused) => (UNDISCLOSED, Err(refused)),
+    };
     let verdict = admitted.as_ref().map(drop).map_err(Refused::clone);
     let mut batch = WriteBatch::default();
     batch.short_frame(FrameKind::HelloAnswer, |out| {
@@ -177,6 +175,13 @@ if peers.len() < FOREIGN_PEERS_MAX { peers.extend(hello.cluster.map(|cluster| (c
     });
     reader.connection.write(&mut batch, context.limits.handshake_timeout).await.ok()?;
     admitted.ok()
+}
+
+fn note_foreign_peer(endpoint: &Endpoint, hello: &Hello, node: NodeId) {
+    let mut peers = lock(&endpoint.foreign_peers);
+    if peers.len() < FOREIGN_PEERS_MAX {
+        peers.extend(hello.cluster.map(|cluster| (cluster, node)));
+    }
 }
 
 /// Authenticates the dialling side, and checks whether it may learn this node's identity. Returns the

@@ -99,6 +99,11 @@ impl Followers {
             || self.watched.iter().any(|it| it.id == id && it.has_answered && !it.is_connected)
     }
 
+    /// Returns whether the follower's connection has closed, but the follower does not count as silent yet.
+    pub(super) fn has_just_left(&self, id: NodeId) -> bool {
+        self.is_down(id) && !self.silent.contains(&id)
+    }
+
     /// Returns whether a follower has returned, or has become silent.
     pub(super) fn has_work(&self, state: &State) -> bool {
         let is_new_silence = |it: &Watched| {

@@ -5,6 +5,9 @@
 //! Before the gate, a command passes the checks that need nothing of the driver. It must be serializable, and the
 //! machine's `admission` must accept it. It gets `Busy` if the mailbox is full (`intake.rs`), or if a host has too
 //! many entries in memory. `proposals.rs` keeps the held commands, and delays others briefly to form batches.
+//!
+//! After the gate, a command fails if a new leader replaces its entry, or ends in doubt at its deadline
+//! (`callers/waiters.rs`). When it is applied, its session or its name can still refuse it (`sessions.rs`).
 
 use std::time::Duration;
 
@@ -45,8 +48,10 @@ impl Hold {
             Hold::Founding => {
                 "the new cluster has not recorded its voters; check that they all run"
             }
-            Hold::TryingMigration => "it tries a migration; wait for the result",
-            Hold::LoadingState => "it still restores its state or applies its log; wait for it",
+            Hold::TryingMigration => "it is trying a migration; wait for the result",
+            Hold::LoadingState => {
+                "it is still restoring its state or applying its log; wait for it"
+            }
         }
     }
 
@@ -209,15 +214,16 @@ impl Duties {
         if is_too_large || self.disk_space.has_room(bytes, state, &self.followers) {
             return Ok(());
         }
-        self.review_health(state);
+        self.update_health(state);
+        self.hand_over_if_impaired(state);
         // During a transfer, the core refuses the command instead, and sends the client to the next leader.
         if stays_leader(state) { Err(ProposeError::DiskFull) } else { Ok(()) }
     }
 }
 
-/// Returns whether the node `id` has stored entries of this cluster. A node becomes a voter only after it has done
-/// so, but an operator can add a learner that has never run. A follower does not know a learner's progress, and
-/// relies on its incarnation.
+/// Returns whether the node `id` has joined this cluster. A voter has stored its entries, but an operator can add a
+/// learner that has never run. Only the leader knows a learner's progress. A follower, which admits no commands
+/// anyway, relies on the learner's incarnation.
 fn has_joined(id: NodeId, state: &State) -> bool {
     let members = state.node.configuration();
     let has_entries = match state.leads() {

@@ -16,6 +16,10 @@ impl Duties {
         self.removal.is_removed()
     }
 
+    pub(crate) fn have_waiting_caller(&self) -> bool {
+        self.succession.has_waiting_caller()
+    }
+
     pub(crate) fn is_impaired(&self) -> bool {
         self.health.own().is_some()
     }

@@ -208,6 +208,11 @@ impl Health {
         self.shown.iter().find(|(member, _)| *member == id).map(|(_, impairment)| *impairment)
     }
 
+    /// Returns whether the member has an impairment that ends once it has applied its log.
+    pub(super) fn recovers(&self, id: NodeId) -> bool {
+        matches!(self.of(id), Some(Impairment::Restoring | Impairment::Lagging))
+    }
+
     /// Decides whether this leader may change the voters to those of `target`.
     ///
     /// Commands need a majority with room for their entries, and one voter that can lead. A voter that restores,
@@ -249,8 +254,7 @@ impl Health {
         if impaired.is_empty() || target.iter().any(can_lead) || !present.iter().any(can_lead) {
             return Ok(());
         }
-        let recovers = |it: &&(_, _)| matches!(it.1, Impairment::Restoring | Impairment::Lagging);
-        Err(match impaired.iter().find(recovers) {
+        Err(match impaired.iter().find(|(id, _)| self.recovers(*id)) {
             Some((id, _)) => Objection::WaitFor(*id),
             None => refusal("no voter that can lead"),
         })

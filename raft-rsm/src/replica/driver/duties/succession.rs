@@ -51,7 +51,8 @@ const TARGET_WAIT_MAX: Duration = Duration::from_secs(5);
 #[derive(Copy, Clone, Debug)]
 pub(super) enum Reason {
     Shutdown,
-    /// A caller has asked for a transfer, perhaps to a particular voter. A host is such a caller too.
+    /// A caller has asked for a transfer, perhaps to a particular voter. A host asks too, before it
+    /// repairs the damaged data of a leader.
     Operator(Option<NodeId>),
     /// This node cannot serve (`health.rs`).
     Impaired(Impairment),
@@ -75,7 +76,7 @@ pub(super) struct View<'a> {
 #[derive(Default)]
 pub(super) struct Succession {
     /// The request of a caller, until its transfer begins.
-    waiting: Option<Box<Waiting>>,
+    waiting: Option<Box<Request>>,
     /// The transfer that has begun for a caller.
     transfer: Option<Transfer>,
     /// Until this time, an impairment causes no transfer.
@@ -84,7 +85,7 @@ pub(super) struct Succession {
     priorities_paused_until: Duration,
 }
 
-struct Waiting {
+struct Request {
     chosen: Option<NodeId>,
     caller: TransferCaller,
     until: Duration,
@@ -150,12 +151,16 @@ impl Succession {
                 let tolerated = view.health.own().filter(|own| *own == Impairment::Lagging);
                 let serves =
                     |id: &NodeId| view.health.of(*id).is_none_or(|it| Some(it) == tolerated);
-                view.requested(chosen, state).filter(serves).collect()
+                // A voter that has just crashed reports no impairment, and the core would still accept it.
+                let is_up = |id: &NodeId| !view.followers.has_just_left(*id);
+                view.requested(chosen, state).filter(serves).filter(is_up).collect()
             }
             Reason::Impaired(own) if !self.leaves_for(own, view, state) => Vec::new(),
             Reason::Impaired(_) | Reason::MachineHangs(_) => {
                 Vec::from_iter(view.able_successor(state))
             }
+            // A priority must not overtake the request of an operator.
+            Reason::Priority(_) if self.has_waiting_caller() => Vec::new(),
             Reason::Priority(to) => vec![to],
         }
     }
@@ -180,7 +185,7 @@ impl Succession {
         state.now < self.priorities_paused_until
     }
 
-    /// Takes the request of a caller. It replaces an earlier request that still waits for its target.
+    /// Takes the request of a caller.
     pub(super) fn transfer(
         &mut self,
         chosen: Option<NodeId>,
@@ -189,25 +194,40 @@ impl Succession {
         state: &mut State,
         callers: &mut Callers,
     ) {
-        self.refuse_waiting(TransferError::NoCandidate);
-        let until = state.after(TARGET_WAIT_MAX.min(state.options.request_timeout / 2));
-        self.waiting = Some(Box::new(Waiting { chosen, caller, until }));
         self.run(view, state, callers);
+        let until = state.after(TARGET_WAIT_MAX.min(state.options.request_timeout / 2));
+        self.attempt(Request { chosen, caller, until }, view, state, callers);
     }
 
-    /// Begins the transfer that a caller waits for, or tells the caller why there is none. The request goes on
-    /// waiting while a target only has to apply its log, as it does just after its restart.
+    /// Continues the request that waits for its target, unless its caller has given up.
     pub(super) fn run(&mut self, view: View<'_>, state: &mut State, callers: &mut Callers) {
-        let Some(waiting) = self.waiting.take() else { return };
-        let chosen = waiting.chosen;
+        if let Some(request) = self.waiting.take().filter(|it| !it.caller.is_gone()) {
+            self.attempt(*request, view, state, callers);
+        }
+    }
+
+    /// Begins the transfer, or tells the caller why there is none. One request at a time may instead wait for a
+    /// target that only has to apply its log or to connect again, as it does just after its restart.
+    fn attempt(
+        &mut self,
+        request: Request,
+        view: View<'_>,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let chosen = request.chosen;
         let Some(to) = self.hand_over(Reason::Operator(chosen), view, state) else {
-            let recovers = |id| {
-                matches!(view.health.of(id), Some(Impairment::Restoring | Impairment::Lagging))
-            };
-            let may_wait = stays_leader(state) && state.now < waiting.until;
-            match may_wait && view.requested(chosen, state).any(recovers) {
-                true => self.waiting = Some(waiting),
-                false => waiting.caller.answer(Err(refusal(chosen, state).into())),
+            let may_succeed = stays_leader(state)
+                && state.now < request.until
+                && view
+                    .requested(chosen, state)
+                    .any(|id| view.health.recovers(id) || view.followers.has_just_left(id));
+            if !may_succeed {
+                request.caller.answer(Err(refusal(chosen, state).into()));
+            } else if self.has_waiting_caller() {
+                request.caller.answer(Err(TransferError::Busy));
+            } else {
+                self.waiting = Some(Box::new(request));
             }
             return;
         };
@@ -216,10 +236,10 @@ impl Succession {
         if let Some(earlier) = self.transfer.replace(Transfer { to, is_chosen: chosen.is_some() }) {
             callers.transfer_ended(earlier.result(None));
         }
-        callers.add_transfer(waiting.caller, to, state);
+        callers.add_transfer(request.caller, to, state);
     }
 
-    pub(super) fn has_work(&self) -> bool {
+    pub(super) fn has_waiting_caller(&self) -> bool {
         self.waiting.is_some()
     }
 
@@ -227,9 +247,9 @@ impl Succession {
         self.waiting.as_ref().map_or(NEVER, |waiting| waiting.until)
     }
 
-    pub(super) fn refuse_waiting(&mut self, error: TransferError) {
+    pub(super) fn stop(&mut self) {
         if let Some(waiting) = self.waiting.take() {
-            waiting.caller.answer(Err(error));
+            waiting.caller.answer(Err(TransferError::Stopped));
         }
     }
 

@@ -10,6 +10,8 @@
 //!    ([`Upgrade::heard`]), and the migrations must pass a trial on the leader's data.
 //! 5. The leader proposes an entry with these versions ([`Upgrade::run`]). They come into force at each node
 //!    when that node applies the entry.
+//!
+//! A node that joins later becomes a voter only if it has the versions in force (`membership/new_voters.rs`).
 
 mod offers;
 mod trial;

@@ -41,7 +41,7 @@ fn settle_versions(duties: &mut Duties, state: &mut State) {
 }
 
 #[test]
-fn each_hold_has_its_cause_and_is_no_overload() {
+fn each_hold_has_its_cause_and_ends_at_a_follower() {
     let causes: [(Cause, Hold); 3] = [
         (|_, state| state.is_founded = false, Hold::Founding),
         (begin_trial, Hold::TryingMigration),

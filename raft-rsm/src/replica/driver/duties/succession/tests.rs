@@ -74,14 +74,14 @@ fn transfer_waits_only_for_a_target_that_may_recover() {
 }
 
 #[test]
-fn waiting_transfer_ends_with_the_next_request_or_a_stop() {
+fn only_one_transfer_waits_and_a_stop_ends_it() {
     let mut state = leader();
     let mut duties = duties(&mut state, None);
     let mut first = transfer_to_impaired(Impairment::Restoring, &mut duties, &mut state);
     let mut second = transfer_to_impaired(Impairment::Restoring, &mut duties, &mut state);
-    assert_eq!(first.error(), Some(TransferError::NoCandidate));
+    assert_eq!(second.error(), Some(TransferError::Busy));
     duties.stop();
-    assert_eq!(second.error(), Some(TransferError::Stopped));
+    assert_eq!(first.error(), Some(TransferError::Stopped));
 }
 
 #[test]
@@ -96,4 +96,26 @@ fn lagging_leader_transfers_to_a_lagging_voter() {
     }
     transfer_to_impaired(Impairment::Lagging, &mut duties, &mut state);
     assert_eq!(state.node.transferring(), Some(NodeId(3)));
+}
+
+#[test]
+fn waiting_transfer_needs_a_recovered_target_and_its_caller() {
+    let target = NodeId(3);
+    for (crashes, caller_stays, expected) in
+        [(false, true, Some(target)), (true, true, None), (false, false, None)]
+    {
+        let mut state = leader();
+        let mut duties = duties(&mut state, None);
+        duties.followers.run(&state);
+        duties.followers.heard(target, state.now);
+        let receipt = transfer_to_impaired(Impairment::Restoring, &mut duties, &mut state);
+        let _kept = caller_stays.then_some(receipt);
+        match crashes {
+            true => duties.peer_disconnected(target, &state),
+            false => duties.health.take_report(target, None, &state),
+        }
+        duties.run(&mut state, &mut Callers::default(), None, false);
+        assert_eq!(state.node.transferring(), expected);
+        assert_eq!(duties.have_waiting_caller(), crashes, "the target may connect again");
+    }
 }
