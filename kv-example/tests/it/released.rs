@@ -139,6 +139,12 @@ fn upgrade_from_0_1_3_and_back_serves_both_clients() {
     upgrade_and_return("0.1.3", "2");
 }
 
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_from_0_1_4_and_back_serves_both_clients() {
+    upgrade_and_return("0.1.4", "2");
+}
+
 /// Each cluster has one node of the current program, and nodes of two different releases. Each
 /// program leads while the nodes compare their checksums at least twice.
 #[test]
@@ -147,7 +153,7 @@ fn upgrade_with_several_releases_shows_no_divergence() {
     let mut upgrade = Upgrade::start("0.1.0", 16);
     upgrade.replace(&[3], PROGRAM, &[]);
     let distance = raft_rsm::Options::new(raft_rsm::NodeId(1)).divergence_check_entries;
-    for release in ["0.1.1", "0.1.2", "0.1.3"] {
+    for release in ["0.1.1", "0.1.2", "0.1.3", "0.1.4"] {
         upgrade.replace(&[2], &program_of(release), &[]);
         for id in 1..=3 {
             upgrade.lead(id);

@@ -1,7 +1,7 @@
 //! Tests that a node opens the data of each earlier release. `make.sh` wrote the folders in
 //! `stored/`, each with the program of its release.
 //!
-//! `stored/0.1.3.tar.gz` has the directories of three nodes, a backup, the output of `scan --json`, and the
+//! Each archive there has the directories of three nodes, a backup, the output of `scan --json`, and the
 //! lease of the key `tied`. The request with the `Idempotency-Key` `released-1` has created the key `once`.
 
 use std::fs;
@@ -12,6 +12,9 @@ use test_support::released;
 
 use crate::process::{Cluster, run};
 use crate::recovery::copy;
+
+const ARCHIVES: [&[u8]; 2] =
+    [include_bytes!("stored/0.1.3.tar.gz"), include_bytes!("stored/0.1.4.tar.gz")];
 
 /// Sends the requests of `make.sh` that have an `Idempotency-Key` once more. Each gets the stored
 /// response, and changes nothing.
@@ -108,9 +111,9 @@ fn backup_of_each_release_is_restored_completely() {
 }
 
 /// Returns nodes that are down and have no directories, with the unpacked archive beside them.
-fn with_archive(count: usize) -> Cluster {
+fn with_archive(archive: &[u8], count: usize) -> Cluster {
     let cluster = Cluster::new(count, &["--http", "127.0.0.1:0"]);
-    released::unpack(include_bytes!("stored/0.1.3.tar.gz"), cluster.dir());
+    released::unpack(archive, cluster.dir());
     cluster
 }
 
@@ -125,25 +128,29 @@ fn assert_matches_archive(cluster: &Cluster) {
 }
 
 #[test]
-fn nodes_open_complete_data_of_release_0_1_3() {
-    let mut cluster = with_archive(3);
-    for id in 1..=3 {
-        copy(&cluster.dir().join(format!("n{id}")), &cluster.data(id));
-        cluster.restart(id);
+fn nodes_open_complete_data_of_each_archived_release() {
+    for archive in ARCHIVES {
+        let mut cluster = with_archive(archive, 3);
+        for id in 1..=3 {
+            copy(&cluster.dir().join(format!("n{id}")), &cluster.data(id));
+            cluster.restart(id);
+        }
+        assert_matches_archive(&cluster);
+        cluster.run(&["snapshot"]).ok();
+        (1..=3).for_each(|id| cluster.kill(id));
+        (1..=3).for_each(|id| cluster.restart(id));
+        assert_matches_archive(&cluster);
     }
-    assert_matches_archive(&cluster);
-    cluster.run(&["snapshot"]).ok();
-    (1..=3).for_each(|id| cluster.kill(id));
-    (1..=3).for_each(|id| cluster.restart(id));
-    assert_matches_archive(&cluster);
 }
 
 #[test]
-fn backup_of_release_0_1_3_is_restored_completely() {
-    let mut cluster = with_archive(1);
-    let from = cluster.dir().join("backup").display().to_string();
-    let to = cluster.data(1).display().to_string();
-    run(&["restore", "--from", &from, "--data", &to, "--members", &cluster.members]).ok();
-    cluster.restart(1);
-    assert_matches_archive(&cluster);
+fn backup_of_each_archived_release_is_restored_completely() {
+    for archive in ARCHIVES {
+        let mut cluster = with_archive(archive, 1);
+        let from = cluster.dir().join("backup").display().to_string();
+        let to = cluster.data(1).display().to_string();
+        run(&["restore", "--from", &from, "--data", &to, "--members", &cluster.members]).ok();
+        cluster.restart(1);
+        assert_matches_archive(&cluster);
+    }
 }

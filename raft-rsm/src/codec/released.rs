@@ -23,6 +23,7 @@ use crate::codec::protocol::{
 use crate::codec::wire::encode_packet;
 use crate::deduplication::{SessionId, SessionRequest, TableLimits};
 use crate::error::{MembershipError, SnapshotError, TransferError, Uncertain};
+use crate::status::{Impairment, MigrationTrial, SnapshotRefusal};
 use crate::subscription::Position;
 use crate::transport::net::frame::{self, FrameKind};
 use crate::transport::net::handshake::{
@@ -423,6 +424,11 @@ fn messages_have_the_same_bytes_as_in_release_0_1_2() {
     assert_same_bytes(include_str!("released/0.1.2.txt"), &sections);
 }
 
+/// Returns the status with the fields that release 0.1.3 added.
+fn fourth_status() -> Status {
+    Status { library_version: 80, library_version_known: 81, machine_hangs: true, ..third_status() }
+}
+
 #[test]
 fn messages_have_the_same_bytes_as_in_release_0_1_3() {
     let time = Duration::from_nanos(27);
@@ -437,14 +443,8 @@ fn messages_have_the_same_bytes_as_in_release_0_1_3() {
             .unwrap()
             .stamp_with_date(time, Duration::from_nanos(79)),
     ];
-    let status = Status {
-        library_version: 80,
-        library_version_known: 81,
-        machine_hangs: true,
-        ..third_status()
-    };
     let responses = vec![
-        encode_response_in(4, Ok(&status)),
+        encode_response_in(4, Ok(&fourth_status())),
         encode_response::<()>(Err(Failure::NoResponse { problem: "problem".to_owned() })),
     ];
     let header = frame::header(FrameKind::GroupPacket, 74, 2, &[&[1, 2]]);
@@ -454,4 +454,34 @@ fn messages_have_the_same_bytes_as_in_release_0_1_3() {
         ("the header of a frame", vec![Bytes::copy_from_slice(&header)]),
     ];
     assert_same_bytes(include_str!("released/0.1.3.txt"), &sections);
+}
+
+#[test]
+fn messages_have_the_same_bytes_as_in_release_0_1_4() {
+    let refusal = SnapshotRefusal {
+        state_type: "State".to_owned(),
+        problem: "problem".to_owned(),
+        room_bytes: Some(82),
+    };
+    let trial = MigrationTrial { version: 83, failure: Some("failure".to_owned()) };
+    let impairments = [
+        Impairment::DiskFull,
+        Impairment::MachineHangs,
+        Impairment::Restoring,
+        Impairment::RefusesClients,
+        Impairment::Lagging,
+    ];
+    let status = Status {
+        waits_for: Some("why".to_owned()),
+        silent: vec![NodeId(84)],
+        snapshot_refusal: Some(Box::new(refusal)),
+        impaired: impairments.map(|impairment| (TO, impairment)).into(),
+        migration_trial: Some(Box::new(trial)),
+        ..fourth_status()
+    };
+    let sections = [
+        ("a status", vec![encode_response_in(6, Ok(&status))]),
+        ("the tag of dropped requests", vec![Bytes::from_static(&[frame::DROPPED_TAG])]),
+    ];
+    assert_same_bytes(include_str!("released/0.1.4.txt"), &sections);
 }

@@ -17,9 +17,10 @@ use crate::Query;
 const IDS: [u64; 3] = [1, 2, 3];
 
 /// The name of each release, and its data.
-const RELEASES: [(&str, &[u8]); 2] = [
+const RELEASES: [(&str, &[u8]); 3] = [
     ("0.1.2", include_bytes!("stored/0.1.2.tar.gz")),
     ("0.1.3", include_bytes!("stored/0.1.3.tar.gz")),
+    ("0.1.4", include_bytes!("stored/0.1.4.tar.gz")),
 ];
 
 /// Returns stopped nodes with the stored data, at new addresses.

@@ -1,5 +1,5 @@
 //! Tests that a coordinator opens the data of each earlier release. `stored/make.sh` wrote the
-//! folders in `stored/`, each with the program of its release. `stored/0.1.3.tar.gz` has the
+//! folders in `stored/`, each with the program of its release. Each archive there has the
 //! directories of three nodes, and the output of `jobs --json`.
 
 use std::fs;
@@ -12,6 +12,9 @@ use serde_json::Value;
 use test_support::{TIME_LIMIT, released};
 
 use super::cluster::Cluster;
+
+const ARCHIVES: [&[u8]; 2] =
+    [include_bytes!("stored/0.1.3.tar.gz"), include_bytes!("stored/0.1.4.tar.gz")];
 
 /// Clears the fields that change with time. The stored attempts have no workers any more, so their
 /// leases expire and their tasks become pending.
@@ -74,11 +77,14 @@ fn coordinator_opens_complete_data_of_each_release() {
 }
 
 #[test]
-fn coordinators_open_complete_data_of_release_0_1_3() {
-    let dir = tempfile::tempdir().unwrap();
-    released::unpack(include_bytes!("stored/0.1.3.tar.gz"), dir.path());
-    let cluster = Cluster::on_data(3, |id, data| copy(&dir.path().join(format!("n{id}")), data));
-    let jobs: Value =
-        serde_json::from_slice(&fs::read(dir.path().join("jobs.json")).unwrap()).unwrap();
-    assert_eq!(cluster.run("jobs", &["--json"]).ok().json(), jobs);
+fn coordinators_open_complete_data_of_each_archived_release() {
+    for archive in ARCHIVES {
+        let dir = tempfile::tempdir().unwrap();
+        released::unpack(archive, dir.path());
+        let cluster =
+            Cluster::on_data(3, |id, data| copy(&dir.path().join(format!("n{id}")), data));
+        let jobs: Value =
+            serde_json::from_slice(&fs::read(dir.path().join("jobs.json")).unwrap()).unwrap();
+        assert_eq!(cluster.run("jobs", &["--json"]).ok().json(), jobs);
+    }
 }

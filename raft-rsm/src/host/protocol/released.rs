@@ -7,7 +7,9 @@ use raft_core::{EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
 use crate::ClusterId;
 use crate::codec::released::{assert_same_bytes, configuration};
-use crate::host::protocol::{Answer, Change, Outcome, Request, Reservation, Upload, encode};
+use crate::host::groups::record::Tombstone;
+use crate::host::protocol::{Answer, Change, Outcome, Request, Reservation, Terms, Upload, encode};
+use crate::host::status::details::{Concern, Details};
 use crate::host::{GroupError, GroupId, GroupStatus, HostStatus};
 
 const GROUP: GroupId = GroupId(300);
@@ -129,4 +131,44 @@ fn host_status_has_the_same_additions_as_in_release_0_1_3() {
     };
     let sections = [("the additions to a status", vec![status.additions().into()])];
     assert_same_bytes(include_str!("released/0.1.3.txt"), &sections);
+}
+
+#[test]
+fn host_messages_have_the_same_bytes_as_in_release_0_1_4() {
+    let tombstone = Tombstone { origin: Some(32) };
+    let requests = [Request::Drain, Request::Tombstones { first: GroupId(33), last: GROUP }];
+    let terms = Terms { is_automatic: true, tombstone, known_voter: Some((HOST, Incarnation(34))) };
+    let answer: Outcome = Ok(Answer::Tombstones(vec![(GROUP, tombstone)]));
+    let concerns = [
+        Concern::Stopped,
+        Concern::Waiting,
+        Concern::Damaged,
+        Concern::Repairing,
+        Concern::DiskFull,
+        Concern::MachineHangs,
+        Concern::NoLeader,
+        Concern::Diverged,
+        Concern::RefusesSnapshots,
+        Concern::MigrationFails,
+        Concern::NoVoter,
+        Concern::LeftOver,
+        Concern::Behind,
+        Concern::Stalled,
+        Concern::OtherLeader,
+        Concern::SameId,
+    ];
+    let details = Details {
+        is_drained: true,
+        refusals: [(HOST, "why".to_owned())].into(),
+        unheard: vec![NodeId(35)],
+        addresses: [(HOST, "b:2".to_owned())].into(),
+        concerns: concerns.into_iter().zip((36..).map(|count| (count, GROUP))).collect(),
+    };
+    let sections = [
+        ("requests", requests.iter().map(|request| encode(request, &[])).collect()),
+        ("the terms of a change", vec![postcard::to_allocvec(&terms).unwrap().into()]),
+        ("an answer", vec![encode(&answer, &[])]),
+        ("the details of a status", vec![details.encode().into()]),
+    ];
+    assert_same_bytes(include_str!("released/0.1.4.txt"), &sections);
 }
