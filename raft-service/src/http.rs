@@ -67,13 +67,11 @@
 //
 // The hidden modules are visible only because the examples of release 0.1.2 use them.
 
-#[doc(hidden)]
-pub mod body;
+mod body;
 mod caller;
 pub(crate) mod checks;
 mod connections;
-#[doc(hidden)]
-pub mod context;
+mod context;
 mod dispatch;
 mod error;
 #[doc(hidden)]
@@ -99,14 +97,12 @@ mod server;
 mod slow_client;
 pub(crate) mod status;
 mod subscriptions;
-#[doc(hidden)]
-pub mod tokens;
+pub(crate) mod tokens;
 
 pub use axum;
 #[doc(no_inline)]
 pub use raft_dashboard::{Exporter, Page};
 
-#[doc(inline)]
 pub use self::body::RequestBody;
 pub use self::caller::{Caller, StreamPermit};
 pub use self::error::HttpError;

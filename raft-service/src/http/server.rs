@@ -81,8 +81,7 @@ pub struct Options {
     /// but at most 64 MiB. Default: the default of the replica.
     pub command_bytes_max: usize,
     /// Further addresses of the node. The server also accepts their host names in the `Host` header.
-    #[doc(hidden)]
-    pub own_addresses: Vec<String>,
+    pub(crate) own_addresses: Vec<String>,
     /// The node's election timeout, from which `/readyz` derives its time limit. Zero if it is unknown.
     pub(crate) election_timeout: Duration,
 }
@@ -180,8 +179,7 @@ impl Server {
 
     /// Binds the port of a node that belongs to a cluster: see [`transport::listen`]. If `waits_for_name` is
     /// set, waits until the host name in the listen address resolves to this machine.
-    #[doc(hidden)]
-    pub async fn bind_for_node(
+    pub(crate) async fn bind_for_node(
         mut options: Options,
         id: NodeId,
         cluster: &Cluster,

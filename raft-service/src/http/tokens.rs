@@ -46,7 +46,7 @@ impl Tokens {
 
 /// Creates a token, adds its hash to the file, and returns the token. The token begins with
 /// `prefix` and an underscore.
-pub fn add(path: &Path, owner: &Principal, prefix: &str) -> Result<String, String> {
+pub(crate) fn add(path: &Path, owner: &Principal, prefix: &str) -> Result<String, String> {
     let failed = |error: io::Error| format!("cannot write {}: {error}", path.display());
     let mut file = File::options().create(true).append(true).open(path).map_err(failed)?;
     read_valid(path)?;

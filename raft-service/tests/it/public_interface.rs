@@ -43,7 +43,7 @@ fn search_finds_each_way_to_name_a_hidden_item() {
         "raft_service::raft_rsm::Trouble::all(status)",
         "HttpError::no_memory()",
         "args.connect_capped::<M>(time)",
-        "options.own_addresses.clear()",
+        "status.named_voters.clear()",
     ] {
         assert!(finds(code), "{code}");
     }

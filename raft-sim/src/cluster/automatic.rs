@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raft_rsm::raft_core::{Incarnation, NodeId};
 use raft_rsm::storage::fs::FileSystem;
-use raft_rsm::transport::{BindError, CallError, Connector, IdentifyError};
-use raft_rsm::{Automatic, Client, ClientOptions, ClusterId, Identity, Ports, Runtime, Transport};
+use raft_rsm::transport::{BindError, CallError, Connector, IdentifyError, TransportFactory};
+use raft_rsm::{Automatic, Client, ClientOptions, ClusterId, Identity, Runtime, Transport};
 
 use super::AnyCluster;
 use super::foreign::OTHER_CLUSTER;
@@ -138,7 +138,7 @@ struct NodePorts {
 }
 
 #[async_trait]
-impl Ports for NodePorts {
+impl TransportFactory for NodePorts {
     fn connector(&self, only: Option<ClusterId>) -> Arc<dyn Connector> {
         let calls = self.cluster.connector_of(self.id, false);
         let mut options = ClientOptions::default();

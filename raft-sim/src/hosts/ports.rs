@@ -11,8 +11,10 @@ use futures::channel::oneshot;
 use futures::future::BoxFuture;
 use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::Member;
-use raft_rsm::transport::{BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service};
-use raft_rsm::{ClusterId, Identity, Incarnation, NodeId, Ports, Transport};
+use raft_rsm::transport::{
+    BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service, TransportFactory,
+};
+use raft_rsm::{ClusterId, Identity, Incarnation, NodeId, Transport};
 
 use super::lock;
 use super::watch::Watch;
@@ -92,7 +94,7 @@ pub(super) struct HostPorts {
 }
 
 #[async_trait]
-impl Ports for HostPorts {
+impl TransportFactory for HostPorts {
     fn connector(&self, _: Option<ClusterId>) -> Arc<dyn Connector> {
         Arc::clone(&self.connector)
     }

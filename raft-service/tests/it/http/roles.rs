@@ -1,13 +1,14 @@
 //! Tests of HTTPS, tokens, and `StateMachine::authorization`.
 
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
 use raft_rsm::transport::Tls;
-use raft_rsm::{Access, Principal};
-use raft_service::http::{Options, Routes, tokens};
+use raft_service::http::{Options, Routes};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
+use test_support::Ran;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use super::{Service, own_routes};
@@ -39,9 +40,12 @@ fn token_decides_role_and_authorization_at_follower() {
     let dir = tempfile::tempdir().unwrap();
     let config = write_certificate(dir.path());
     let file = dir.path().join("tokens");
-    let owners = [("guest", Access::Read), ("clerk", Access::Write), ("manager", Access::Operator)];
-    let tokens =
-        owners.map(|(name, role)| tokens::add(&file, &Principal::new(name, role), "t").unwrap());
+    let owners = [("guest", "read"), ("clerk", "write"), ("manager", "operator")];
+    let tokens = owners.map(|(name, role)| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_raftctl"));
+        command.args(["token", "--name", name, "--role", role, "--file"]).arg(&file);
+        Ran::of(&mut command).ok().text().trim_end().to_owned()
+    });
     let tls = Tls::open(dir.path()).unwrap();
     let with_tls = |server: &mut Options| {
         (server.tls, server.tokens) = (Some(tls.clone()), Some(file.clone()))
