@@ -221,6 +221,7 @@ Example:
 
 Line 1 becomes the key 0000000001, and so on. The key `import` holds the number of lines, and whether the text ends with \
 a line feed. An interrupted import can be run again, and then writes the missing lines. An earlier text is replaced. \
+It stays intact if a line is too long, but not if the new text fills the store's quota: then import a shorter text. \
 A text from a pipe passes through the directory TMPDIR, which must have room for it.")]
 struct ImportArgs {
     #[command(flatten)]

@@ -249,7 +249,15 @@ pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
     let bar = progress_bar(survey.lines);
     let progress = |lines| bar.set_position(lines);
     let begin = Instant::now();
-    let imported = Import { clerk: &clerk, survey, window, progress: &progress }.run(text).await;
+    let import = Import { clerk: &clerk, survey, window, progress: &progress };
+    // Unlike `Import::run`, this can check a text of any size first, because a file can be read again.
+    let imported = async {
+        let mut source = &text.get_ref().source;
+        let longest = import.inspect(BufReader::new(source)).await?;
+        source.rewind().map_err(text::LinesError::Io)?;
+        import.replace(text, longest).await
+    }
+    .await;
     bar.finish_and_clear();
     let imported = imported.map_err(in_file)?;
     let Imported { written, present, deleted } = imported;
@@ -257,7 +265,7 @@ pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
     print_result(json, &object, summary(&imported, &survey, begin.elapsed()))
 }
 
-/// Reads a text once to compute its `Survey`, and returns a reader for the second pass.
+/// Reads a text once to compute its `Survey`, and returns a reader for the import.
 ///
 /// Only a regular file can be read twice. Any other input, such as a pipe, is therefore copied to a
 /// temporary file. The copy is made during the survey and not before it, so that copying stops as soon as

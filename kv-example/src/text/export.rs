@@ -25,7 +25,7 @@ pub enum ExportError {
     Foreign,
     /// An import is in progress or was interrupted.
     #[error(
-        "an import of {lines} lines is in progress or was interrupted: wait until it ends, or run it again"
+        "an import of {lines} lines is in progress or was interrupted: wait until it ends, run it again, or import another text"
     )]
     Incomplete {
         /// The number of lines of the text that is imported.

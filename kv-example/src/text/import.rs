@@ -1,7 +1,8 @@
 //! Imports a text into the store, with one key per line.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::io::BufRead;
+use std::io::{BufRead, Read};
 use std::num::NonZeroUsize;
 
 use bytes::Bytes;
@@ -17,6 +18,12 @@ use crate::store::{Version, Versioned};
 /// so fails if the key exists. The import then reads the key's version, so a later write fails only if the
 /// key has changed since that read.
 const TRIES_MAX: usize = 8;
+
+/// How much of a text [`Import::run`] keeps in memory, to check it before the store changes.
+const READ_AHEAD_BYTES_MAX: u64 = 16 << 20;
+
+/// The number of keys that one request reads in the search for keys that no import wrote.
+const PAGE_KEYS: u32 = 256;
 
 /// The settings of an import.
 pub struct Import<'a> {
@@ -110,20 +117,103 @@ impl Import<'_> {
     /// leaves it alone. If the key holds a different line from an earlier import, the import overwrites it.
     /// The import can therefore be run again after an error, or with another text.
     ///
+    /// An earlier text stays intact if the store is already full. It also does if a line in the first 16 MiB
+    /// is too long for the store, or needs a key that no import wrote. If a full store holds an incomplete
+    /// text, the import deletes that text to make room.
+    ///
     /// # Errors
-    /// Returns an [`ImportError`]. Exports then fail until an import succeeds.
-    pub async fn run(&self, text: impl BufRead) -> Result<Imported, ImportError> {
+    /// Returns an [`ImportError`]. If the import had begun to write, exports fail until an import succeeds.
+    pub async fn run(&self, mut text: impl BufRead) -> Result<Imported, ImportError> {
+        let mut head = Vec::new();
+        text.by_ref().take(READ_AHEAD_BYTES_MAX).read_to_end(&mut head).map_err(LinesError::Io)?;
+        let whole_lines_bytes = match (head.len() as u64) < self.survey.bytes {
+            true => head.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1),
+            false => head.len(),
+        };
+        let longest = self.inspect(&head[..whole_lines_bytes]).await?;
+        self.replace(head.as_slice().chain(text), longest).await
+    }
+
+    /// Checks that no line of `text` would overwrite a key that no import wrote. Returns the longest line
+    /// with its number. Changes nothing.
+    pub(crate) async fn inspect(
+        &self,
+        text: impl BufRead,
+    ) -> Result<Option<(u64, Bytes)>, ImportError> {
+        let replaceable_max = self.manifest().await?.0.map_or(0, |before| before.lines_max);
+        let mut longest: Option<(u64, Bytes)> = None;
+        let mut existing = BTreeMap::new();
+        // The keys after this one are not read yet. `None` means that the store has no more.
+        let mut read_to = Some(line_key(replaceable_max));
+        for (_, line) in (0..self.survey.lines).zip(Lines::new(text)) {
+            let (number, line) = line?;
+            let key = line_key(number);
+            while let Some(after) = read_to.take_if(|read_to| *read_to < key) {
+                let failed = |error| ImportError::Client { place: Place::Line(number), error };
+                let page = self.clerk.scan("", Some(&after), PAGE_KEYS).await.map_err(failed)?;
+                read_to = page.entries.last().filter(|_| page.more).map(|(key, _)| key.clone());
+                existing = BTreeMap::from_iter(page.entries);
+            }
+            if existing.get(&key).is_some_and(|current| current.value != line) {
+                return Err(ImportError::Foreign { key });
+            }
+            if longest.as_ref().is_none_or(|(_, longest)| line.len() > longest.len()) {
+                longest = Some((number, line));
+            }
+        }
+        Ok(longest)
+    }
+
+    /// Replaces the stored text, if the store admits the line `longest` from [`Import::inspect`].
+    pub(crate) async fn replace(
+        &self,
+        text: impl BufRead,
+        longest: Option<(u64, Bytes)>,
+    ) -> Result<Imported, ImportError> {
         let Survey { lines, final_line_feed, bytes: _ } = self.survey;
         let (before, version) = self.manifest().await?;
         let lines_max = before.map_or(0, |before| before.lines_max);
+        let mut surplus_max = lines_max;
+        let mut deleted = 0;
+        // A full store refuses even to shorten a line. No export can read an incomplete text, so its lines
+        // can go before the manifest changes.
+        if before.is_some_and(|before| !before.complete) && self.is_full().await? {
+            deleted = self.delete_lines(lines, lines_max).await?;
+            self.delete_lines(0, lines.min(lines_max)).await?;
+            surplus_max = 0;
+        }
+        if let Some((number, line)) = longest {
+            let failed = |error| ImportError::Client { place: Place::Line(number), error };
+            self.probe(&line_key(number), line).await.map_err(failed)?;
+        }
         let incomplete =
             Manifest { lines, final_line_feed, complete: false, lines_max: lines_max.max(lines) };
         let version = self.put_manifest(incomplete, version).await?;
-        let mut imported = self.write_lines(text, lines_max).await?;
-        imported.deleted = self.delete_lines(lines, lines_max).await?;
+        // Delete first, because the new lines may need the room.
+        deleted += self.delete_lines(lines, surplus_max).await?;
+        let imported = self.write_lines(text, lines_max).await?;
         let complete = Manifest { complete: true, lines_max: lines, ..incomplete };
         self.put_manifest(complete, version).await?;
-        Ok(imported)
+        Ok(Imported { deleted, ..imported })
+    }
+
+    /// Checks that the store admits a write. The write has no effect, because no key reaches its version.
+    async fn probe(&self, key: &str, value: Bytes) -> Result<(), ClientError> {
+        match self.clerk.put(key, value, Version(u64::MAX)).await {
+            Err(PutError::Client(error)) => Err(error),
+            Ok(_) | Err(PutError::VersionMismatch { .. } | PutError::NoKey | PutError::Maybe) => {
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns whether the store has reached its quota, the only limit that refuses a value of one byte.
+    async fn is_full(&self) -> Result<bool, ImportError> {
+        match self.probe(MANIFEST_KEY, Bytes::from_static(b"?")).await {
+            Ok(()) => Ok(false),
+            Err(ClientError::NotAdmitted { .. }) => Ok(true),
+            Err(error) => Err(ImportError::Client { place: Place::Manifest, error }),
+        }
     }
 
     async fn manifest(&self) -> Result<(Option<Manifest>, Version), ImportError> {

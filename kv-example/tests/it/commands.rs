@@ -1,10 +1,14 @@
 //! Tests of the output and the exit code of each command.
 
 use std::fs;
+use std::num::NonZeroUsize;
 use std::process::Command;
 
+use kv_example::clerk::Clerk;
+use kv_example::connect::{connect, within};
+use kv_example::text::{Import, survey};
 use serde_json::{Value, json};
-use test_support::{Process, Ran, eventually};
+use test_support::{Process, Ran, TIME_LIMIT, eventually};
 
 use crate::process::{Cluster, PROGRAM, run};
 
@@ -158,7 +162,7 @@ fn export_returns_imported_bytes() {
 
 #[test]
 fn export_refuses_missing_lines_and_partial_import() {
-    let cluster = Cluster::start(1, &["--value-bytes-max", "100"]);
+    let cluster = Cluster::start(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
     let file = cluster.dir().join("text");
     let path = file.to_str().unwrap();
     fs::write(&file, "one\ntwo\nthree\n").unwrap();
@@ -167,10 +171,60 @@ fn export_refuses_missing_lines_and_partial_import() {
     cluster.run(&["export"]).fails(1, &["line 2 of 3", "0000000002"]);
     fs::write(&file, format!("one\n{}\n", "x".repeat(101))).unwrap();
     cluster.run(&["import", path]).fails(1, &[path, "line 2", "101 bytes", "100"]);
-    cluster.run(&["export"]).fails(1, &["import of 2 lines", "run it again"]);
+    fs::write(&file, "line\n".repeat(20)).unwrap();
+    cluster.run(&["import", path]).fails(1, &[path, "store is full"]);
+    cluster.run(&["export"]).fails(1, &["import of 20 lines", "run it again"]);
     fs::write(&file, format!("one\n{}\n", "x".repeat(100))).unwrap();
     cluster.run(&["import", path]).ok();
     assert_eq!(cluster.run(&["export"]).ok().stdout, fs::read(&file).unwrap());
+}
+
+fn import(cluster: &Cluster, text: &str) -> Ran {
+    let file = cluster.dir().join("text");
+    fs::write(&file, text).unwrap();
+    cluster.run(&["import", file.to_str().unwrap(), "--window", "1"])
+}
+
+#[test]
+fn refused_import_keeps_the_earlier_text() {
+    let cluster = Cluster::start(1, &["--value-bytes-max", "1000", "--quota-bytes", "1500"]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    let clerk = Clerk::new(connect(&cluster.members.parse().unwrap(), within(TIME_LIMIT)).unwrap());
+    let is_refused = |text: &str, reason: &str| {
+        import(&cluster, text).fails(1, &[reason]);
+        let survey = survey(&mut text.as_bytes()).unwrap();
+        let call = Import { clerk: &clerk, survey, window: NonZeroUsize::MIN, progress: &|_| {} };
+        let error = runtime.block_on(call.run(text.as_bytes())).unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+        assert_eq!(cluster.run(&["export"]).ok().text(), "earlier\n");
+    };
+    import(&cluster, "earlier\n").ok();
+    is_refused(&"x".repeat(1001), "line 1");
+    is_refused(&format!("a\n{}\nb\n", "x".repeat(1001)), "line 2");
+    cluster.run(&["put", "0000000003", "mine"]).ok();
+    is_refused("a\nb\nc\n", "no import wrote");
+    cluster.run(&["put", "large", &"x".repeat(1000)]).ok();
+    is_refused("a\n", "store is full");
+}
+
+#[test]
+fn import_replaces_a_text_that_has_filled_the_quota() {
+    let cluster = Cluster::start(1, &["--quota-bytes", "2000"]);
+    for (large, small) in
+        [("a\n".repeat(20), "b\n"), ("a".repeat(3000), "b\nc\n"), ("a".repeat(3000), "")]
+    {
+        import(&cluster, &large).fails(1, &["store is full"]);
+        import(&cluster, small).ok();
+        assert_eq!(cluster.run(&["export"]).ok().text(), small);
+    }
+}
+
+#[test]
+fn import_accepts_keys_that_already_hold_its_lines() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.run(&["put", "0000000002", "two"]).ok();
+    import(&cluster, "one\ntwo\n").ok();
 }
 
 #[test]
