@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::runtime::Handle;
 
 use super::location::{DataError, Location, Stores};
-use super::patterns::matching;
+use super::patterns::{count_results_once, matching};
 use super::reader::{Reader, ranges};
 use super::text_options::TextOptions;
 use super::whole::Whole;
@@ -61,7 +61,8 @@ pub enum InputError {
 /// as a wildcard. In a URL, the wildcard `?` must be written as `%3F`. A folder stands for all files in it
 /// and in the folders below, except those whose names begin with `.` or `_`. The splits follow the order of
 /// `inputs`, and files that match the same pattern are sorted by name. An input that is named twice counts
-/// once.
+/// once. So do the results of a job: `merged` is left out if all its parts are inputs too, and `_SUCCESS` if
+/// any result is.
 ///
 /// A file that is compressed or in UTF-16 has only one split. If there are many small files,
 /// several of them share a split.
@@ -91,19 +92,14 @@ pub(crate) fn stamped_splits(
 ) -> Result<Vec<Split>, InputError> {
     let mut seen = BTreeSet::new();
     let mut files = Vec::new();
-    let mut empty = None;
     for pattern in inputs {
-        for (input, bytes) in matching(stores, pattern)? {
-            if !seen.insert(input.url().to_owned()) {
-                continue;
-            }
-            if bytes == 0 {
-                empty = Some(Split { input: input.url().to_owned(), offset: 0, len: 0 });
-            } else {
-                files.push((input, bytes));
-            }
-        }
+        let found = matching(stores, pattern)?.into_iter();
+        files.extend(found.filter(|(input, _)| seen.insert(input.url().to_owned())));
     }
+    count_results_once(&mut files);
+    let empty = files.iter().rfind(|(_, bytes)| *bytes == 0);
+    let empty = empty.map(|(input, _)| Split { input: input.url().to_owned(), offset: 0, len: 0 });
+    files.retain(|(_, bytes)| *bytes > 0);
     let split_bytes_max = split_bytes_max.max(1);
     let cost: u64 = files.iter().map(|(_, bytes)| cost(*bytes)).sum();
     let plan = Plan {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use glob::{MatchOptions, Pattern};
 
 use super::inputs::{InputError, SPLITS_MAX};
-use super::layout::{MERGED, SUCCESS};
+use super::layout::{MERGED, PART, SUCCESS, SUCCESS_PREFIX};
 use super::location::{DataError, Location, Stores};
 
 /// A path segment that stands for any number of folders.
@@ -36,6 +36,43 @@ pub(super) fn matching(stores: &Stores, pattern: &str) -> Result<Vec<(Location, 
     }
     found.sort_by(|(one, _), (other, _)| one.url().cmp(other.url()));
     Ok(found)
+}
+
+/// Removes the files that only accompany the results of a job: `_SUCCESS` beside any result, and `merged`
+/// beside all the parts that it repeats. `files` must hold all inputs together, because a shell turns a
+/// pattern into separate names.
+pub(super) fn count_results_once(files: &mut Vec<(Location, u64)>) {
+    // A typed URL may escape other characters than one that `join` has built.
+    let identity = |file: &Location| (file.root().url().to_owned(), file.segments());
+    let mut wanted: BTreeSet<_> = files.iter().map(|(file, _)| identity(file)).collect();
+    for (file, _) in files.iter().filter(|(file, _)| [MERGED, SUCCESS].contains(&file.file_name()))
+    {
+        let Some(folder) = results_around(file) else { continue };
+        let is_wanted = |name: &str| wanted.contains(&identity(&folder.join(name)));
+        // A user may have the right to read a named file, but not to list its folder.
+        let parts = list(&folder, &|name| name.starts_with(PART)).unwrap_or_default().objects;
+        let has_a_part = parts.iter().any(|part| is_wanted(part));
+        let is_surplus = match file.file_name() == SUCCESS {
+            true => has_a_part || is_wanted(MERGED),
+            false => has_a_part && parts.iter().all(|part| is_wanted(part)),
+        };
+        if is_surplus {
+            wanted.remove(&identity(file));
+        } else if has_a_part {
+            tracing::warn!("some lines count twice: {} repeats the parts beside it", file.name());
+        }
+    }
+    files.retain(|(file, _)| wanted.contains(&identity(file)));
+}
+
+/// The folder of `file`, if a job of this program has published its results there.
+fn results_around(file: &Location) -> Option<Location> {
+    let segments = file.segments();
+    let (_, parents) = segments.split_last()?;
+    let folder = parents.iter().fold(file.root(), |folder, name| folder.join(name));
+    let success = folder.join(SUCCESS);
+    let bytes = bytes_of(&success).ok()?.min(SUCCESS_PREFIX.len() as u64);
+    (bytes > 0 && success.read_range(0..bytes).ok()? == SUCCESS_PREFIX).then_some(folder)
 }
 
 fn is_folder(place: &Location) -> Result<bool, DataError> {

@@ -115,6 +115,30 @@ fn folder_stands_for_all_files_in_it() {
 }
 
 #[test]
+fn results_of_a_job_count_once_however_they_are_named() {
+    let dir = tempdir().unwrap();
+    let dir = dir.path();
+    fs::create_dir(dir.join("out")).unwrap();
+    let all = ["out/_SUCCESS", "out/merged", "out/part-00000", "out/part-00001"];
+    for name in all {
+        fs::write(dir.join(name), "job 7").unwrap();
+    }
+    let reads = |inputs: &[&str], names: &[&str]| {
+        let expected: Vec<_> = names.iter().map(|name| split(name, 0, 5)).collect();
+        assert_eq!(of(dir, inputs).unwrap(), expected, "{inputs:?}");
+    };
+    for inputs in [&["out/*"][..], &["**"], &["*/[mp]*"], &["out/merged", "out"], &all] {
+        reads(inputs, &all[2..]);
+    }
+    reads(&["*/_SUCCESS"], &all[..1]);
+    reads(&["out/[_m]*"], &all[1..2]);
+    reads(&all[1..3], &all[1..3]);
+    // Hadoop leaves `_SUCCESS` empty, and writes no `merged`. So this one is the user's own file.
+    fs::write(dir.join("out/_SUCCESS"), "").unwrap();
+    reads(&["out/*"], &all[1..]);
+}
+
+#[test]
 fn many_small_files_share_splits() {
     let dir = tempdir().unwrap();
     let text = |number: usize| format!("line {number}\n");
