@@ -34,7 +34,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryFutureExt;
-use raft_core::{Configuration, EntryId, NodeId};
+use raft_core::{Configuration, EntryId, Member, NodeId};
 use serde::de::DeserializeOwned;
 
 pub use self::backup::BackupError;
@@ -426,6 +426,20 @@ impl<M: StateMachine> Client<M> {
     pub async fn status(&self, node: NodeId) -> Result<Status, ClientError> {
         let timeout = self.router.call_timeout();
         self.router.ask_node(node, protocol::encode_status_request(), timeout).await
+    }
+
+    /// Returns whether `node` reaches `member` at the member's address within 3 s. Use it before you record an
+    /// address, because an address that works for this client may be a forwarded port that the nodes lack.
+    ///
+    /// The configuration need not contain `member`. If `member` has no incarnation, any node with its id counts
+    /// that belongs to the cluster or has no data yet. With TLS, the client needs the role `operator`.
+    ///
+    /// # Errors
+    /// `node` did not answer, or cannot tell. For example, it runs a release up to 0.1.4, or has no connector
+    /// with [`Connector::identify`].
+    pub async fn reaches(&self, node: NodeId, member: &Member) -> Result<bool, ClientError> {
+        let timeout = self.router.call_timeout().saturating_add(protocol::REACH_WAIT);
+        self.router.ask_node(node, encode(Kind::Reach, member)?, timeout).await
     }
 
     /// Changes the members of the cluster, as [`crate::Raft::change_membership`] does. The client waits for

@@ -17,6 +17,7 @@
 //! | `snapshot_transfer.rs` | the tasks that send and receive a snapshot |
 //! | `leadership.rs` | runs work of the user while the node leads |
 //! | `backups.rs` | sends the files of the data directory to a client |
+//! | `reach.rs` | tells an operator whether this node reaches a member at an address |
 //! | `bookmark.rs` | the format in which a database keeps the sessions and its last applied entry |
 //! | `checksum.rs` | the running checksum by which replicas compare their states |
 //! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
@@ -37,6 +38,7 @@ pub(crate) mod machine;
 mod mailbox;
 pub(crate) mod metrics;
 pub(crate) mod raft;
+mod reach;
 pub(crate) mod read_scope;
 pub(crate) mod request;
 mod responder;

@@ -23,6 +23,8 @@ mod backup;
 mod forward;
 mod service;
 
+use std::time::Duration;
+
 use bytes::{Buf, Bytes};
 use raft_core::{Incarnation, LogIndex, NodeId};
 use serde::de::DeserializeOwned;
@@ -71,6 +73,9 @@ pub(crate) const STATUS_WITH_VERSIONS: u32 = 6;
 /// sends the notice to the original node, as the body of a status request. Earlier releases ignore the body.
 pub(crate) type CopyNotice = (Incarnation, String);
 
+/// How long a node waits for the member that a [`Kind::Reach`] request names.
+pub(crate) const REACH_WAIT: Duration = Duration::from_secs(3);
+
 /// The kind of a request, which decides what its body contains.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -108,6 +113,8 @@ pub(crate) enum Kind {
     Forward,
     /// The body is a [`BackupRequest`].
     Backup,
+    /// The body is a member, at whose address the node shall look for it.
+    Reach,
 }
 
 impl Kind {
@@ -133,7 +140,9 @@ impl Kind {
             | Kind::ProposeOnce
             | Kind::OpenSession
             | Kind::CloseSession => Access::Write,
-            Kind::Change | Kind::Transfer | Kind::Snapshot | Kind::Backup => Access::Operator,
+            Kind::Change | Kind::Transfer | Kind::Snapshot | Kind::Backup | Kind::Reach => {
+                Access::Operator
+            }
             // The sender is a node, and every node has the role `Read`. The server separately checks the role
             // of the client that made the proposal.
             Kind::Forward => Access::Read,
@@ -179,6 +188,7 @@ kind_bytes! {
     Forward => 16,
     Backup => 18,
     Subscribe => 19,
+    Reach => 20,
 }
 
 /// Why a node did not carry out a request, as sent to the client. Postcard identifies variants and fields by

@@ -69,7 +69,7 @@ pub enum Request<'b> {
     Query(&'b [u8]),
     /// A request for the status of the node.
     Status,
-    /// An operator's request: a membership change, a leadership transfer, a snapshot, or a backup.
+    /// An operator's request, such as a membership change, a leadership transfer, a snapshot, or a backup.
     Operation,
     /// A command, or a request to open or close a session, that a node passes to its leader
     /// ([`crate::Forwarding`]). [`Service::call`](crate::transport::Service::call) refuses it.
@@ -124,9 +124,12 @@ pub fn read_request(request: &[u8]) -> Option<Request<'_>> {
         }
         Kind::Status | Kind::IsEmpty => Request::Status,
         Kind::Forward => Request::Forwarded,
-        Kind::Change | Kind::Rejoin | Kind::Transfer | Kind::Snapshot | Kind::Backup => {
-            Request::Operation
-        }
+        Kind::Change
+        | Kind::Rejoin
+        | Kind::Transfer
+        | Kind::Snapshot
+        | Kind::Backup
+        | Kind::Reach => Request::Operation,
     })
 }
 

@@ -19,6 +19,7 @@ use crate::membership::MembershipChange;
 use crate::replica::backups::{BackupContext, Backups};
 use crate::replica::handle::Handle;
 use crate::replica::machine::{Gate, Objection, Sender};
+use crate::replica::reach::Dials;
 use crate::replica::request::{Refusal, Request};
 use crate::replica::responder::{Proposer, Responder};
 use crate::subscription::{POLL_WAIT, Position};
@@ -31,6 +32,7 @@ pub(crate) struct Server {
     pub(crate) handle: Arc<Handle>,
     pub(crate) gate: Arc<dyn Gate>,
     pub(crate) backups: Backups,
+    pub(crate) dials: Dials,
     /// Whether the node has warned that a forwarded command came from an unknown sender.
     pub(crate) has_refused_forward: AtomicBool,
 }
@@ -143,6 +145,10 @@ impl Server {
             Kind::Backup => {
                 let context = || BackupContext::of(&self.handle);
                 self.backups.serve(protocol::read_request(body)?, reply.take(), context);
+                return Ok(());
+            }
+            Kind::Reach => {
+                self.dials.serve(protocol::read_request(body)?, reply.take(), &self.handle);
                 return Ok(());
             }
             Kind::Status => {

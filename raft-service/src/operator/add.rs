@@ -1,16 +1,21 @@
 //! The command `add`: adds one node, or all listed nodes.
 
+mod moves;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use futures::StreamExt;
 use futures::future::{join, join_all};
+use futures::stream::FuturesUnordered;
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::transport::IdentifyError;
 use raft_rsm::{
     Addresses, Cluster, ClusterId, Identity, JoinError, MembershipChange, Symptom, cluster_to_join,
 };
 
+use self::moves::{Reached, Verdict};
 use super::Client;
 use super::members::{
     change_failure, change_in_turn, conclude_change, left, pause, print_members, view_within,
@@ -31,6 +36,13 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// yet.
 const SILENT_MEMBER_WAIT: Duration = Duration::from_secs(3);
 
+/// How long `--all` waits for the members to reach a node that runs. They may be starting, or may not resolve the
+/// node's name yet.
+const UNREACHED_WAIT: Duration = Duration::from_secs(10);
+
+/// The address that each listed node shall have as a member.
+type Places = BTreeMap<NodeId, String>;
+
 /// The id of each listed node, and the answer from its address.
 type Answers = Vec<(NodeId, Result<Identity, IdentifyError>)>;
 
@@ -46,11 +58,12 @@ a voter when it has caught up. The progress appears on stderr. If this takes too
 Use the same command to add a node that has lost its disk and was started with --rejoin, under its old id, and to change \
 the address of a member. With --learner, the node gets no vote; a voter loses its vote.
 
-With --all, the command also records the listed address of each member that no longer answers at its old one, and waits until each member \
-that has lost its disk has returned. It fails if the listed nodes belong to different clusters.
+With --all, a member keeps its address if the cluster still reaches it there, so --cluster may list forwarded ports. If the \
+member has moved, the command records the listed address. If it cannot tell, it fails; then use --id with --address. It \
+also waits until each member that has lost its disk has returned, and fails if the listed nodes belong to different clusters.
 
-Exit code 0 means that the node is a member, with the given address and role. With --all, it means this of each listed \
-node. Other problems of the cluster are warnings. The exit code is 1 if the cluster refused the change or has not completed \
+Exit code 0 means that the node is a member, with the given role, and with the given address unless a note says that it keeps \
+its own. With --all, it means this of each listed node. Other problems of the cluster are warnings. The exit code is 1 if the cluster refused the change or has not completed \
 it yet."))]
 pub(super) struct AddArgs {
     #[command(flatten)]
@@ -58,7 +71,8 @@ pub(super) struct AddArgs {
     /// The id of the node
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), required_unless_present = "all")]
     id: Option<u64>,
-    /// The address at which the other nodes reach it [default: its address in --cluster]
+    /// The address at which the other nodes reach it [default: its address in --cluster, unless they reach
+    /// a member only at its present address]
     #[arg(long, value_name = "HOST:PORT", value_parser = of_node)]
     address: Option<String>,
     /// Make each node in --cluster a voter, and wait for nodes that do not run yet. With --learner,
@@ -89,6 +103,7 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
         recheck::warn(&view.statuses);
         return Ok(());
     };
+    let is_explicit = address.is_some();
     let address = address.as_deref().or_else(|| target.cluster.cluster()?.address(id));
     let address = address.ok_or_else(|| {
         Failure::environment(format!("--cluster has no address of node {id}; use --address"))
@@ -97,8 +112,15 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     if target.cluster.cluster().is_none() {
         adding.client.discover().await.map_err(|error| no_members([error]))?;
     }
-    let (change, configuration) = adding.one(id, address, learner).await?;
-    conclude_change(&adding.client, &change, &configuration, &done(id, address, learner), json)
+    let (address, via) = match is_explicit {
+        true => (address.to_owned(), adding.way_to(id, address).await.unwrap_or(address)),
+        false => (
+            adding.address_behind(id, address).await.unwrap_or_else(|| address.to_owned()),
+            address,
+        ),
+    };
+    let (change, configuration) = adding.one(id, &address, via, learner).await?;
+    conclude_change(&adding.client, &change, &configuration, &done(id, &address, learner), json)
         .await
 }
 
@@ -117,37 +139,25 @@ impl Adding<'_> {
             Failure::environment("--all needs the ids in --cluster; expected ID=HOST:PORT,...")
         })?;
         let mut configuration = self.wait_for_member(listed).await?.configuration;
-        for (id, address) in listed.addresses() {
+        let mut places = Places::new();
+        for (id, via) in listed.addresses() {
+            places.insert(id, self.choose_address(&configuration, id, via).await?);
+        }
+        let may_be_forwarded = listed.addresses().any(|(id, via)| places[&id] != via);
+        for (id, via) in listed.addresses() {
+            let address = &places[&id];
             if self.has_place(&configuration, id, address) {
                 continue;
             }
-            if let Some(member) = configuration.member(id).filter(|it| it.address != address) {
-                let old = &member.address;
-                // A member that is down answers at neither address, although it may not have moved.
-                self.wait_for_start(id, address).await?;
-                // The listed address may be an alias that works only on this machine, such as `localhost`.
-                let there = self
-                    .client
-                    .connector()
-                    .identify(old, left(self.ends_at).min(IDENTIFY_TIMEOUT))
-                    .await;
-                if there.is_ok_and(|found| member.is(found.node, found.incarnation)) {
-                    return Err(Failure::refused(format!(
-                        "member {id} is listed with {address}, but has the address {old}, and answers there; correct --cluster, or change the address with `{} add --cluster {} --id {id}`",
-                        program(),
-                        self.list
-                    )));
-                }
-                tell(&format!(
-                    "note: member {id} has the address {old}, but is listed with {address}"
-                ));
-            }
             of_node(address)
                 .map_err(|problem| Failure::environment(format!("{address}: {problem}")))?;
-            self.wait_for_start(id, address).await?;
+            self.wait_for_start(id, via).await?;
+            if may_be_forwarded && !configuration.contains(id) {
+                self.wait_until_reached(&configuration, id, address).await?;
+            }
             // A voter that only changes its address keeps its vote.
             let learner = self.learner && !configuration.is_voter(id);
-            let added = self.one(id, address, learner).await;
+            let added = self.one(id, address, via, learner).await;
             if added.is_err() {
                 // Check whether the addition failed because a node of another cluster has meanwhile started
                 // at a listed address. In that case `ask` fails, and its error gives better advice than the
@@ -157,7 +167,132 @@ impl Adding<'_> {
             configuration = added?.1;
             tell(&done(id, address, learner));
         }
-        self.confirm(listed).await
+        self.confirm(listed, &places).await
+    }
+
+    /// Returns the address that `--all` gives node `id`: the `listed` one, unless a member has not moved.
+    async fn choose_address(
+        &self,
+        members: &Configuration,
+        id: NodeId,
+        listed: &str,
+    ) -> Result<String, Failure> {
+        let Some(member) = members.member(id).filter(|it| has_other_address(it, listed)) else {
+            return Ok(listed.to_owned());
+        };
+        let old = &member.address;
+        let doubt = format!("cannot tell whether member {id} has moved from {old} to {listed}");
+        let mut ends_at = self.ends_at;
+        let mut has_told = false;
+        loop {
+            let found = self.find(id, listed).await;
+            let wanted = found.clone().unwrap_or_else(|_| Member::new(id, listed));
+            let reason = match (moves::judge(&self.client, members, member, &wanted).await, found) {
+                (Verdict::Stays, _) => return Ok(keep(member, listed)),
+                (Verdict::Moved, Ok(_)) => {
+                    tell(&format!("note: member {id} has moved from {old} to {listed}"));
+                    return Ok(listed.to_owned());
+                }
+                (Verdict::Unknown, Ok(_)) => {
+                    ends_at = ends_at.min(Instant::now() + UNREACHED_WAIT);
+                    "the members confirm neither address".to_owned()
+                }
+                // A member that is down answers at neither address, although it may not have moved.
+                (Verdict::Moved | Verdict::Unknown, Err(reason)) => reason,
+            };
+            if !std::mem::replace(&mut has_told, true) {
+                tell(&format!("note: waiting for node {id}: {reason}"));
+            }
+            if !pause(ends_at).await {
+                return Err(Failure::environment(format!(
+                    "{doubt}: {reason}; if it has not moved, list it with {old} or leave it out; otherwise {}",
+                    self.advice(id)
+                )));
+            }
+        }
+    }
+
+    /// Fails if the members keep saying that they do not reach the new node `id` at `address`.
+    async fn wait_until_reached(
+        &self,
+        members: &Configuration,
+        id: NodeId,
+        address: &str,
+    ) -> Result<(), Failure> {
+        let ends_at = self.ends_at.min(Instant::now() + UNREACHED_WAIT);
+        let node = Member::new(id, address);
+        while Reached::ask(&self.client, members, &node).await.by_cluster() == Some(false) {
+            if !pause(ends_at).await {
+                return Err(Failure::refused(format!(
+                    "the members do not reach node {id} at {address}; {}",
+                    self.advice(id)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn advice(&self, id: NodeId) -> String {
+        format!(
+            "run `{} add --id {id} --address ADDRESS --cluster {}` with the address at which the other nodes reach it, and with --learner for a learner",
+            program(),
+            self.list
+        )
+    }
+
+    /// Returns the recorded address of member `id`, if the cluster reaches it there and not at the `listed` one.
+    async fn address_behind(&self, id: NodeId, listed: &str) -> Option<String> {
+        let members = self.first_members().await?;
+        let member = members.member(id).filter(|it| has_other_address(it, listed))?;
+        let found = self.find(id, listed).await.ok()?;
+        let is_forwarded = !Reached::ask(&self.client, &members, &found).await.by_cluster()?
+            && self.is_also_at(&members, found, &member.address).await;
+        is_forwarded.then(|| keep(member, listed))
+    }
+
+    /// Returns the listed address of node `id`, if only the cluster reaches that node at `address`.
+    async fn way_to(&self, id: NodeId, address: &str) -> Option<&str> {
+        let listed = self.list.cluster()?.address(id).filter(|it| *it != address)?;
+        if self.find(id, address).await.is_ok() {
+            return None;
+        }
+        let found = self.find(id, listed).await.ok()?;
+        self.is_also_at(&self.first_members().await?, found, address).await.then_some(listed)
+    }
+
+    async fn is_also_at(&self, members: &Configuration, mut node: Member, address: &str) -> bool {
+        address.clone_into(&mut node.address);
+        Reached::ask(&self.client, members, &node).await.by_cluster() == Some(true)
+    }
+
+    /// Returns the members as the fastest node knows them, so that a dead node delays nothing.
+    async fn first_members(&self) -> Option<Configuration> {
+        let asked = self.client.nodes().into_iter().map(|id| self.client.status(id));
+        let mut asked = FuturesUnordered::from_iter(asked);
+        let time_limit = IDENTIFY_TIMEOUT.min(left(self.ends_at) / 4);
+        loop {
+            let answer = tokio::time::timeout(time_limit, asked.next()).await.ok()??;
+            if let Ok(status) = answer
+                && !status.configuration.voters().is_empty()
+            {
+                return Some(status.configuration);
+            }
+        }
+    }
+
+    /// Returns node `id` as it answers at `address`, or the reason why it does not.
+    async fn find(&self, id: NodeId, address: &str) -> Result<Member, String> {
+        let time_limit = IDENTIFY_TIMEOUT.min(left(self.ends_at) / 2);
+        match self.client.connector().identify(address, time_limit).await {
+            Ok(found) if found.node == id => {
+                Ok(Member::of_incarnation(id, found.incarnation, address))
+            }
+            Ok(found) => Err(format!("node {} listens at {address}", found.node)),
+            Err(error) if Symptom::NoDataAt(id).is_in(&error.reason) => {
+                Ok(Member::new(id, address))
+            }
+            Err(error) => Err(with_address(&error)),
+        }
     }
 
     /// Asks each listed node for its identity, and fetches the cluster's current members. Fails if the nodes
@@ -213,9 +348,9 @@ impl Adding<'_> {
         Ok(())
     }
 
-    /// Waits until a leader reports each listed node as a member, with its listed address. For each node that
+    /// Waits until a leader reports each listed node as a member, with its chosen address. For each node that
     /// answers, the member must also have the node's current incarnation.
-    async fn confirm(&self, listed: &Cluster) -> Result<View, Failure> {
+    async fn confirm(&self, listed: &Cluster, places: &Places) -> Result<View, Failure> {
         let silence_ends_at = self.ends_at.min(Instant::now() + SILENT_MEMBER_WAIT);
         let mut told = None;
         loop {
@@ -234,8 +369,8 @@ impl Adding<'_> {
                 told = Some(failure);
                 continue;
             }
-            for (id, address) in listed.addresses() {
-                if !self.has_place(&view.configuration, id, address) {
+            for (id, address) in places {
+                if !self.has_place(&view.configuration, *id, address) {
                     return Err(Failure::refused(format!(
                         "node {id} at {address} lacks its place, because the members have changed meanwhile; run this command again"
                     )));
@@ -282,21 +417,23 @@ impl Adding<'_> {
             || (self.learner && configuration.learners().iter().any(is_found))
     }
 
-    /// Returns the change that the leader has carried out, and the resulting members.
+    /// Returns the change that the leader has carried out, and the resulting members. The cluster records
+    /// `address`, and this command reaches the node at `via`.
     async fn one(
         &self,
         id: NodeId,
         address: &str,
+        via: &str,
         learner: bool,
     ) -> Result<(MembershipChange, Configuration), Failure> {
         let Adding { client, list, all, ends_at, .. } = self;
-        let member = match identify_node(client, list, id, address, *ends_at).await? {
+        let member = match identify_node(client, list, id, via, *ends_at).await? {
             Some(identity) => Member::of_incarnation(id, identity.incarnation, address),
             // The node runs with `--auto` and has no data yet. It creates its data directory once
             // the configuration contains its id and its address.
             None => Member::new(id, address),
         };
-        client.connector().learn(&[(id, address.to_owned())]);
+        client.connector().learn(&[(id, via.to_owned())]);
         let change = match learner {
             true => MembershipChange::AddLearner(member),
             false => MembershipChange::AddVoter(member),
@@ -311,6 +448,18 @@ impl Adding<'_> {
         let configuration = changed.map_err(|error| change_failure(list, &error))?;
         Ok((change, configuration))
     }
+}
+
+fn has_other_address(member: &Member, listed: &str) -> bool {
+    !member.address.is_empty() && member.address != listed
+}
+
+/// Tells the operator that `member` keeps its address, and returns that address.
+fn keep(Member { id, address, .. }: &Member, listed: &str) -> String {
+    tell(&format!(
+        "note: member {id} is listed with {listed}, but keeps the address {address}, where it still answers"
+    ));
+    address.clone()
 }
 
 fn done(id: NodeId, address: &str, learner: bool) -> String {

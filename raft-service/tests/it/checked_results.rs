@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use raft_rsm::raft_core::Member;
+use raft_rsm::{Client, Cluster, ConnectOptions, Incarnation, NodeId, block_on};
 use serde_json::Value;
 use test_support::{Process, eventually, free_address};
 
@@ -57,6 +59,62 @@ fn add_all_records_the_new_address_of_a_voter() {
     let _node = start(&site, 1, &list);
     let members = site.json(&mut site.raftctl(&format!("add --all --learner --json {list}")));
     assert_eq!(members["voters"][0]["address"], *site.addresses[0]);
+}
+
+fn start_two(site: &Site) -> [Process; 2] {
+    let nodes = [1, 2].map(|id| start(site, id, &format!("--auto --cluster {}", site.list(2))));
+    site.wait_for("node1.out", "ready");
+    site.wait_for("node2.out", "ready");
+    nodes
+}
+
+fn assert_addresses_after_add_all(site: &Site, list: &str) {
+    let members = site.json(&mut site.raftctl(&format!("add --all --json --cluster {list}")));
+    for (at, address) in site.addresses.iter().enumerate() {
+        assert_eq!(members["voters"][at]["address"], **address);
+    }
+}
+
+#[test]
+fn add_all_records_the_move_of_all_nodes() {
+    let mut site = Site::new(2);
+    drop(start_two(&site));
+    site.addresses.fill_with(free_address);
+    let _nodes = start_two(&site);
+    assert_addresses_after_add_all(&site, &site.list(2));
+}
+
+#[test]
+fn add_all_keeps_the_addresses_of_voters_and_learners() {
+    let site = Site::new(2);
+    let _nodes = start_two(&site);
+    site.json(
+        &mut site.raftctl(&format!("add --id 2 --learner --json --cluster {}", site.list(2))),
+    );
+    // A leading zero in the port gives each address a second name.
+    assert_addresses_after_add_all(&site, &site.list(2).replace(':', ":0"));
+}
+
+#[test]
+fn node_reaches_only_the_named_member_of_its_cluster() {
+    let site = Site::new(3);
+    let _nodes = start_two(&site);
+    let _foreign = start(&site, 3, &format!("--init --cluster 3={}", site.addresses[2]));
+    site.wait_for("node3.out", "ready");
+    let client: Client<()> =
+        ConnectOptions::new(site.list(2).parse::<Cluster>().unwrap()).connect();
+    let reaches = |member: Member| {
+        eventually("an answer", || block_on(client.reaches(NodeId(1), &member)).ok())
+    };
+    // These are more dials than a node allows at once, so each one must free its place.
+    for _ in 0..20 {
+        eventually("node 2", || reaches(Member::new(NodeId(2), &site.addresses[1])).then_some(()));
+    }
+    assert!(!reaches(Member::of_incarnation(NodeId(2), Incarnation(7), &site.addresses[1])));
+    assert!(!reaches(Member::new(NodeId(3), &site.addresses[2])));
+    for address in [&*site.addresses[0], &*free_address(), ""] {
+        assert!(!reaches(Member::new(NodeId(2), address)), "{address}");
+    }
 }
 
 #[test]

@@ -194,8 +194,13 @@ impl Starting {
         }
         let gate = Arc::clone(&self.replica.gate);
         let backups = Backups::new(&*storage, own_storage.as_ref(), &options);
-        let server =
-            Server { handle: Arc::clone(handle), gate, backups, has_refused_forward: false.into() };
+        let server = Server {
+            handle: Arc::clone(handle),
+            gate,
+            backups,
+            dials: Default::default(),
+            has_refused_forward: false.into(),
+        };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
         let Some((stop, worker)) = self.stop.take().zip(self.worker.take()) else { return Ok(()) };
         let hosting = self.hosting.take();

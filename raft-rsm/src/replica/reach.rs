@@ -1,0 +1,73 @@
+//! Answers [`crate::Client::reaches`]: dials an address, and checks which node is there.
+//!
+//! A working link to a peer is no evidence, because the transport also tries other addresses than the recorded
+//! one. The answer is only yes or no, so that it reveals nothing about other programs in the node's network.
+
+use std::sync::{Arc, Weak};
+
+use raft_core::Member;
+
+use crate::codec::protocol::{self, Failure, REACH_WAIT};
+use crate::codec::refusal::Symptom;
+use crate::identity::check_any_address;
+use crate::replica::handle::Handle;
+use crate::transport::{IdentifyError, Reply};
+use crate::{ClusterId, Identity};
+
+const DIALS_MAX: usize = 16;
+
+/// Counts the dials in progress. Each one holds a weak reference.
+#[derive(Default)]
+pub(crate) struct Dials(Arc<()>);
+
+impl Dials {
+    pub(super) fn serve(&self, member: Member, reply: Reply, handle: &Handle) {
+        let given = handle.forwarder.connector.get().and_then(Weak::upgrade);
+        let connector = given.or_else(|| handle.transport()?.connector());
+        let Some(connector) = connector else { return answer(reply, Err(cannot_dial())) };
+        let Some(runtime) = handle.runtime() else { return answer(reply, Err(Failure::Stopped)) };
+        let Some(place) = self.take_place() else { return answer(reply, Err(Failure::Busy)) };
+        if check_any_address(&member.address).is_err() {
+            return answer(reply, Ok(false));
+        }
+        let cluster = handle.listens.get().map(|(_, id)| *id).or_else(|| connector.cluster_id());
+        let dial = async move {
+            let found = connector.identify(&member.address, REACH_WAIT).await;
+            drop(place);
+            answer(reply, is_member(found, &member, cluster));
+        };
+        runtime.spawn("reach", Box::pin(dial));
+    }
+
+    fn take_place(&self) -> Option<Weak<()>> {
+        let place = Arc::downgrade(&self.0);
+        (Arc::weak_count(&self.0) <= DIALS_MAX).then_some(place)
+    }
+}
+
+fn is_member(
+    found: Result<Identity, IdentifyError>,
+    member: &Member,
+    cluster: Option<ClusterId>,
+) -> Result<bool, Failure> {
+    match found {
+        Ok(found) => {
+            let is_ours =
+                found.cluster == ClusterId::NO_DATA || cluster.is_none_or(|it| it == found.cluster);
+            Ok(is_ours && member.is(found.node, found.incarnation))
+        }
+        Err(error) if error.is_not_implemented() => Err(cannot_dial()),
+        Err(error) if Symptom::Busy.is_in(&error.reason) => Err(Failure::Busy),
+        Err(error) => {
+            Ok(member.incarnation.is_none() && Symptom::NoDataAt(member.id).is_in(&error.reason))
+        }
+    }
+}
+
+fn cannot_dial() -> Failure {
+    Failure::NotAdmitted { problem: "the node has no connector that dials addresses".to_owned() }
+}
+
+fn answer(reply: Reply, result: Result<bool, Failure>) {
+    reply.send(protocol::encode_response(result.as_ref().map_err(Failure::clone)));
+}
