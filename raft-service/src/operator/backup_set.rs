@@ -40,11 +40,29 @@ impl BackupSet {
         Ok(BackupSet { dir: dir.to_owned(), _lock: None })
     }
 
-    /// Returns `None` unless `dir` holds a complete set.
+    /// Returns `None` unless `dir` holds a set, which may be incomplete.
     pub(super) fn find(dir: &Path) -> Option<BackupSet> {
+        let set = BackupSet { dir: dir.to_owned(), _lock: None };
+        let is_begun = || {
+            dir.join(LOCK).exists() && set.refuse_other_files().is_ok() && !set.folders().is_empty()
+        };
         // A node's directory may have a file of the user with the same name as the index.
-        let is_set = dir.join(INDEX).is_file() && !dir.join("identity").exists();
-        is_set.then(|| BackupSet { dir: dir.to_owned(), _lock: None })
+        let is_set = !dir.join("identity").exists() && (set.is_complete() || is_begun());
+        is_set.then_some(set)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.dir.join(INDEX).is_file()
+    }
+
+    /// Returns the groups that have a folder, in ascending order.
+    pub(super) fn folders(&self) -> Vec<GroupId> {
+        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let mut ids = Vec::from_iter(
+            entries.filter_map(|it| it.file_name().to_str()?.parse().ok().map(GroupId)),
+        );
+        ids.sort_unstable();
+        ids
     }
 
     /// Like [`BackupSet::at`], but for writing a backup. Fails unless the directory is absent, is empty, or

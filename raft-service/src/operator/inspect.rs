@@ -44,7 +44,8 @@ intact, and with --entries that each requested entry that the log holds was prin
 \"intact\" means only that the bytes are as they were written. --try-restore also shows whether the state machine can read \
 them, and ends with exit code 2 if it cannot. It needs the service's own program, and a state that is in memory.
 
-The directory of a host can be read only while the host is stopped. The command then prints a line for each replica.
+The directory of a host can be read only while the host is stopped. The command then prints a line for each replica. For an \
+incomplete backup of several groups, it checks the groups that are there, and ends with exit code 2 unless --group names them.
 
 Examples:
   {program} inspect --data /backups/monday --try-restore
@@ -133,7 +134,13 @@ fn inspect_set(
     }
     let mut checks = Vec::new();
     let mut damaged = BTreeMap::new();
-    for id in args.group.as_ref().map_or_else(|| set.groups(), |list| Ok(list.ids.clone()))? {
+    let may_lack_groups = args.group.is_none() && !set.is_complete();
+    let ids = match &args.group {
+        Some(list) => list.ids.clone(),
+        None if may_lack_groups => set.folders(),
+        None => set.groups()?,
+    };
+    for id in ids {
         let found = Inspection::of(&set.folder(id));
         let checked = match found.and_then(|mut it| it.damage.take().map_or(Ok(it), Err)) {
             Ok(found) => machines.map(|host| try_group(host, &found, None)),
@@ -148,7 +155,8 @@ fn inspect_set(
         let object = |(id, checked): &(GroupId, Checked)| {
             checked.add_to(json!({ "group": id, "damage": damaged.get(id) }))
         };
-        print_line(&json!({ "groups": Value::from_iter(checks.iter().map(object)) }).to_string())?;
+        let groups = Value::from_iter(checks.iter().map(object));
+        print_line(&json!({ "groups": groups, "complete": set.is_complete() }).to_string())?;
     } else {
         let row = |(id, checked): &(GroupId, Checked)| {
             let check = if damaged.contains_key(id) { "damaged" } else { "intact" };
@@ -156,6 +164,12 @@ fn inspect_set(
         };
         let rows = Vec::from_iter(checks.iter().map(row));
         print_groups(&output::table(["group", "check", "checked"], &rows), machines.is_some())?;
+    }
+    if may_lack_groups {
+        return Err(Failure::environment(format!(
+            "the backup in {} is not complete, so it may lack groups; run its command again, or restore a part by naming the groups instead of --all",
+            args.data.display()
+        )));
     }
     let Some((id, damage)) = damaged.first_key_value() else { return outcome_of_groups(&checks) };
     let count = counted(damaged.len(), "damaged backup");

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use raft_rsm::host::{GroupError, GroupId, GroupStatus, HostClient};
 use raft_rsm::{BackupError, LogIndex, NodeId, with_causes};
 
 use super::progress::Progress;
-use super::{Common, host, warn};
+use super::{Common, host, joined, warn};
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::operator::backup::{NOT_VERIFIED, bucket_at, conclude, download};
@@ -37,7 +37,8 @@ If a replica fails, the command takes another one.
 
 With --all, a range or a list, each group gets a folder in --to, with its id as the name. The groups are not copied at one \
 instant. If the command is interrupted, run it again: it keeps the folders that are complete. With --all, it asks \
-every host that the listed hosts know, and also saves the ids of the destroyed groups.
+every host that the listed hosts know, and also saves the ids of the destroyed groups. If a host is down, it copies the groups \
+of the other hosts. Unless --without names that host, it then ends with exit code 2, and does not mark the backup as complete.
 
 Exit code 0 means that --to holds a complete backup of each group: the command has read the copies back, and verified their \
 checksums. For an object store, it has verified the copy before the upload, and the store lists every file with the right \
@@ -49,7 +50,7 @@ Examples:
 pub(crate) struct BackupArgs {
     #[arg(value_parser = groups, help = GROUPS_HELP, required_unless_present = "all")]
     groups: Option<GroupList>,
-    /// Copy all groups. Every host must answer, even if --cluster lacks it
+    /// Copy all groups. The backup is complete only if every host answers, even one that --cluster lacks
     #[arg(long, conflicts_with = "groups")]
     all: bool,
     /// Let --all succeed although these hosts are down. The backup then lacks any group that only they have
@@ -155,47 +156,75 @@ async fn from_any_replica<T, E: From<GroupError>>(
     Err(first_error.unwrap_or_else(|| GroupError::Unknown(id).into()))
 }
 
-/// Returns the ids of all groups, and those of the destroyed groups. Every host must answer, because it may have
-/// the only replica of a group.
+/// What a backup of several groups shall contain.
+#[derive(Default)]
+struct Contents {
+    groups: Vec<GroupId>,
+    destroyed: Vec<GroupId>,
+    /// The hosts that have not listed their groups, except those in `--without`. Such a host may have the only
+    /// replica of a group.
+    silent: BTreeMap<NodeId, GroupError>,
+}
+
 async fn all_ids(
     client: &HostClient,
     mut survey: Survey,
     args: &BackupArgs,
-) -> Result<(Vec<GroupId>, Vec<GroupId>), Failure> {
+) -> Result<Contents, GroupError> {
     let began = Instant::now();
-    while let Some((host, Err(error))) =
-        survey.0.iter().find(|(host, it)| it.is_err() && !args.without.contains(host))
+    while survey.0.iter().any(|(host, it)| it.is_err() && !args.without.contains(host))
+        && began.elapsed() < RETURNS_WITHIN.min(args.common.timeout)
     {
-        if began.elapsed() >= RETURNS_WITHIN.min(args.common.timeout) {
-            return Err(Failure::environment(format!(
-                "host {host} must run for this command, because it may have the only replica of a group; start it, \
-                 or add --without {host}: {error}"
-            )));
-        }
         tokio::time::sleep(TRY_AGAIN).await;
         survey = Survey(client.discover().await);
     }
-    let mut groups = BTreeSet::new();
-    // A group may move from a host that is listed late to one that was listed early, so list all hosts twice.
-    for host in survey.statuses().chain(survey.statuses()) {
-        client.visit_groups(host.id, true, |it| _ = groups.insert(it.id)).await?;
-    }
-    let mut destroyed = BTreeSet::new();
-    for (host, answer) in &survey.0 {
-        if answer.is_err() {
-            warn(&format!("the backup lacks any group that only host {host} has"));
-        } else if let Some(ids) = client.destroyed(*host).await? {
-            destroyed.extend(ids);
-        } else {
-            warn(&format!("host {host} cannot list its destroyed groups; upgrade it"));
+    let mut silent = BTreeMap::new();
+    let mut hosts = Vec::new();
+    for (host, answer) in survey.0 {
+        match answer {
+            Ok(_) => hosts.push(host),
+            Err(error) => _ = silent.insert(host, error),
         }
     }
+    let mut groups = BTreeSet::new();
+    // A group may move from a host that is listed late to one that was listed early, so list all hosts twice.
+    for _ in 0..2 {
+        for host in &hosts {
+            match client.visit_groups(*host, true, |it| _ = groups.insert(it.id)).await {
+                Err(error @ GroupError::Unavailable(_)) => _ = silent.insert(*host, error),
+                listed => listed?,
+            }
+        }
+        hosts.retain(|host| !silent.contains_key(host));
+    }
+    let mut destroyed = BTreeSet::new();
+    for host in hosts {
+        match client.destroyed(host).await {
+            Ok(Some(ids)) => destroyed.extend(ids),
+            Ok(None) => warn(&format!("host {host} cannot list its destroyed groups; upgrade it")),
+            Err(error @ GroupError::Unavailable(_)) => _ = silent.insert(host, error),
+            Err(error) => return Err(error),
+        }
+    }
+    for host in silent.keys() {
+        warn(&format!("the backup lacks any group that only host {host} has"));
+    }
+    silent.retain(|host, _| !args.without.contains(host));
     for id in destroyed.intersection(&groups) {
         warn(&format!(
             "a host has destroyed a group {id}, but another host has a replica; its backup can be restored only under a new id"
         ));
     }
-    Ok((groups.into_iter().collect(), destroyed.into_iter().collect()))
+    Ok(Contents { groups: Vec::from_iter(groups), destroyed: Vec::from_iter(destroyed), silent })
+}
+
+fn require_all_hosts(silent: &BTreeMap<NodeId, GroupError>) -> Result<(), GroupError> {
+    let Some((host, error)) = silent.first_key_value() else { return Ok(()) };
+    Err(GroupError::Unavailable(format!(
+        "the backup is not complete, because host {host} may have the only replica of a group: {error}; start it, \
+         or add --without {}",
+        joined(&Vec::from_iter(silent.keys().copied()))
+    )))
 }
 
 async fn one(id: GroupId, BackupArgs { to, host, common, .. }: &BackupArgs) -> Result<(), Failure> {
@@ -216,8 +245,8 @@ async fn several(args: &BackupArgs) -> Result<(), Failure> {
     let set = Arc::new(BackupSet::begin(to)?);
     let (client, survey) = common.connect(host.as_slice()).await?;
     let cluster = survey.statuses().map(|status| status.cluster).next();
-    let (groups, destroyed) = match groups {
-        Some(list) => (list.ids.clone(), Vec::new()),
+    let Contents { groups, destroyed, silent } = match groups {
+        Some(list) => Contents { groups: list.ids.clone(), ..Contents::default() },
         None => all_ids(&client, survey, args).await?,
     };
     let kept = Cell::new(0);
@@ -237,6 +266,7 @@ async fn several(args: &BackupArgs) -> Result<(), Failure> {
     let progress = Progress::of_copies("backed up");
     let copy_all = async {
         progress.change_all(&groups, copy).await?;
+        require_all_hosts(&silent)?;
         set.complete(&groups, &destroyed)
             .map_err(|failure| GroupError::Refused(failure.to_string()))
     };

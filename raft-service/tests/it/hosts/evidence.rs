@@ -67,6 +67,29 @@ fn backup_of_all_groups_follows_unlisted_hosts_or_fails() {
 }
 
 #[test]
+fn backup_with_a_host_down_saves_the_rest_as_incomplete() {
+    let hosts = Hosts::new(2);
+    let [_first, second] = [1, 2].map(|id| hosts.start(id, ""));
+    hosts.create_marked_group("1");
+    hosts.json("group create 2 --machine lengths --on 2");
+    drop(second);
+    eventually("the advice", || {
+        let (code, _, error) =
+            hosts.site.run(&mut hosts.own("group backup --all --to all --timeout 1"), "");
+        assert_eq!(code, 2);
+        error.contains("--without 2").then_some(())
+    });
+    let inspect = |options: &str| hosts.site.raftctl(&format!("inspect --data all{options}"));
+    hosts.site.json(&mut inspect(" --group 1 --json"));
+    hosts.site.fails(&mut inspect(""), 2, "is not complete");
+    hosts.fails("group restore --all --from all", 2, "name the groups");
+
+    let _second = hosts.start(2, "");
+    assert_eq!(hosts.json("group backup --all --to all")["backed_up"], 2);
+    hosts.site.json(&mut inspect(" --json"));
+}
+
+#[test]
 fn backup_does_not_choose_between_a_group_and_its_old_copy() {
     let hosts = Hosts::new(2);
     let [first, _second] = [1, 2].map(|id| hosts.start(id, ""));
