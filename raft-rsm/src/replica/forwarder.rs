@@ -52,6 +52,8 @@ pub(crate) struct Forwarder {
     load: Mutex<Load>,
     /// Whether the node is shutting down, and so accepts no further proposals.
     is_closed: AtomicBool,
+    /// Whether this replica has warned of a response that a follower could not receive.
+    has_warned: AtomicBool,
     request_timeout: Duration,
     election_timeout: Duration,
     heartbeat_interval: Duration,
@@ -64,6 +66,7 @@ impl Forwarder {
             connector: OnceLock::new(),
             load: Mutex::default(),
             is_closed: AtomicBool::new(false),
+            has_warned: AtomicBool::new(false),
             request_timeout: options.request_timeout,
             election_timeout: options.core.election_timeout,
             heartbeat_interval: options.core.heartbeat_interval,
@@ -275,27 +278,36 @@ impl<T> Forward<'_, T> {
         let respond = (self.proposer)(Responder::Local(sender));
         self.handle.intake.request(Request::Propose { draft: self.draft.clone(), respond });
         match within(runtime, timeout, result).await {
-            Some(Ok(result)) => self.check_as_follower(result?),
+            Some(Ok(result)) => Ok(result.inspect(|it| self.warn_if_unfit(it))?),
             Some(Err(oneshot::Canceled)) => Err(maybe(Uncertain::Stopped)),
             None => Err(maybe(Uncertain::TimedOut)),
         }
     }
 
-    /// Fails if a follower could not have received `result`. Otherwise a response that postcard cannot carry
-    /// would work or fail, depending on the node that a client happens to call.
-    fn check_as_follower(&self, result: T) -> Result<T, Miss> {
-        let (active, is_alone) = self.handle.published.read(|status| {
+    /// Warns once if a follower could not have received `result`. The caller at the leader gets the value
+    /// itself, so the mistake would otherwise show only when a client happens to call another node.
+    fn warn_if_unfit(&self, result: &T) {
+        let has_warned = &self.handle.forwarder.has_warned;
+        let (node, active, is_alone) = self.handle.published.read(|status| {
             let members = &status.configuration;
-            (status.version, members.voters().len() + members.learners().len() == 1)
+            (status.id, status.version, members.voters().len() + members.learners().len() == 1)
         });
-        if !is_alone {
-            let answer = (self.encode)(&result, self.version.min(active));
-            let answer = answer.map_err(|problem| ProposeError::NoResponse { problem })?;
-            if let Ok(Ok((version, body))) = protocol::decode_response(&answer) {
-                self.read_result(version, body)?;
-            }
+        if is_alone || has_warned.load(Ordering::Relaxed) {
+            return;
         }
-        Ok(result)
+        if let Err(problem) = self.read_as_follower(result, self.version.min(active))
+            && !has_warned.swap(true, Ordering::Relaxed)
+        {
+            warn_of_response(node, &problem);
+        }
+    }
+
+    fn read_as_follower(&self, result: &T, version: u32) -> Result<(), String> {
+        let answer = (self.encode)(result, version)?;
+        if let Ok(Ok((version, body))) = protocol::decode_response(&answer) {
+            (self.decode)(version, body)?;
+        }
+        Ok(())
     }
 
     fn read_result(&self, version: u32, body: &[u8]) -> Result<T, Miss> {
@@ -377,6 +389,11 @@ impl<T> Forward<'_, T> {
         let given = self.handle.forwarder.connector.get().and_then(Weak::upgrade);
         given.or_else(|| self.handle.transport()?.connector())
     }
+}
+
+#[cold]
+fn warn_of_response(node: NodeId, problem: &str) {
+    tracing::warn!(%node, problem, "the leader has returned a response that a follower or a client could not receive");
 }
 
 /// Tells the connector the addresses of the members. If this node is a new member, its configuration may

@@ -34,9 +34,13 @@ pub(crate) fn record_logs() {
 
 /// Returns whether a line contains all of these texts.
 pub(crate) fn has_line(texts: &[&str]) -> bool {
+    count_lines(texts) > 0
+}
+
+pub(crate) fn count_lines(texts: &[&str]) -> usize {
     // The search must not hold the lock, for which the nodes of all tests would wait.
     let lines = LOG.lock().unwrap().clone();
-    lines.iter().rev().any(|line| texts.iter().all(|text| line.contains(text)))
+    lines.iter().filter(|line| texts.iter().all(|text| line.contains(text))).count()
 }
 
 fn wait_for_line(cluster: &Cluster, texts: &[&str]) {

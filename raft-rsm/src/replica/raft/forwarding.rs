@@ -24,8 +24,8 @@ use crate::{Principal, StateMachine};
 ///   [`crate::Options::name_age_max`] is at least twice the request timeout.
 /// - The leader has applied the command when the call returns, but this node perhaps has not. So a
 ///   [stale](crate::Consistency::Stale) query at this node may not reflect the command yet.
-/// - A response that postcard cannot carry gives [`ProposeError::NoResponse`] at every node, also at the
-///   leader, unless the leader is the only member.
+/// - A response that postcard cannot carry gives [`ProposeError::NoResponse`] at a follower. The leader
+///   returns the response, and logs one warning if the cluster has other members.
 /// - [`ProposeError::NotLeader`] means that no leader was reached in time. It is returned at once
 ///   if the leader runs release 0.1.1 or older, if one of the two nodes refuses the other's
 ///   certificate, or if this node cannot call other nodes ([`crate::Transport::connector`]).

@@ -1,4 +1,4 @@
-//! A value that postcard cannot carry is refused on every path, and no data is lost.
+//! A value that postcard cannot carry is refused wherever it must be decoded, and no data is lost.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -10,18 +10,20 @@ use std::time::Duration;
 use futures::StreamExt;
 use raft_rsm::testing::TestCluster;
 use raft_rsm::{
-    ClientError, Consistency, Context, NodeId, SelfDescribing, SnapshotError, SnapshotView,
-    StateMachine, block_on, checked_snapshot_of, restore_into,
+    ClientError, Consistency, Context, NodeId, SelfDescribing, SessionRequest, SnapshotError,
+    SnapshotView, StateMachine, block_on, checked_snapshot_of, restore_into,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use test_support::eventually;
 
 use super::site::{Kind, Site, on_both};
+use crate::logs::{count_lines, record_logs};
 
 on_both! {
     changed_request_is_refused_before_the_log
-    unfit_result_is_refused_at_leader_and_follower
+    unfit_result_is_refused_between_processes
+    leader_returns_an_unfit_response_and_warns_once
     wrapped_map_counts_as_equal_in_any_order
     refused_snapshot_keeps_the_log_for_a_corrected_program
 }
@@ -34,6 +36,16 @@ enum Message {
     Echo(SelfDescribing<HashMap<u8, u8>>),
     WantDeposit,
     WantBare,
+    WantSparse {
+        on_host: bool,
+    },
+    /// Each kind of site leaves out its own field, because all tests share one log.
+    Sparse {
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        absent_on_node: bool,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        absent_on_host: bool,
+    },
     Bare(Value),
     #[serde(skip)]
     _Reset,
@@ -70,9 +82,16 @@ impl StateMachine for Documents {
         match query {
             Message::WantDeposit => Message::Deposit,
             Message::WantBare => Message::Bare(json!(1)),
+            Message::WantSparse { on_host } => {
+                Message::Sparse { absent_on_node: on_host, absent_on_host: !on_host }
+            }
             Message::Count(_) => Message::Count(self.all.len()),
             Message::Store(_) | Message::Clear | Message::Echo(_) => query,
-            Message::Bare(_) | Message::_Reset | Message::Deposit | Message::Withdraw => {
+            Message::Bare(_)
+            | Message::Sparse { .. }
+            | Message::_Reset
+            | Message::Deposit
+            | Message::Withdraw => {
                 panic!("{query:?} was not refused")
             }
         }
@@ -122,22 +141,39 @@ fn changed_request_is_refused_before_the_log(kind: Kind) {
     }
 }
 
-fn unfit_result_is_refused_at_leader_and_follower(kind: Kind) {
+fn unfit_result_is_refused_between_processes(kind: Kind) {
     let site = Site::<Documents>::new(kind);
     for request in [|| Message::WantDeposit, || Message::WantBare] {
         refused(site.client.propose(&request()));
         refused(site.client.query(&request()));
         refused(async { site.client.subscribe(&request()).next().await.unwrap() });
-        let [leader, follower] = [site.leader(), site.follower()]
-            .map(|raft| refused(raft.forwarding().propose(request())));
-        assert_eq!(leader, follower);
-        assert!(leader.may_take_effect());
+        assert!(refused(site.follower().forwarding().propose(request())).may_take_effect());
         let unsent = block_on(site.follower().query_with(request(), Consistency::Stale));
         assert_eq!(unsent, Ok(Documents::default().query(request())));
     }
     let named = || site.leader().propose_once(b"name", Message::WantDeposit);
     assert_eq!(block_on(named()), Ok(Message::Deposit));
     assert!(refused(named()).may_take_effect());
+}
+
+fn leader_returns_an_unfit_response_and_warns_once(kind: Kind) {
+    record_logs();
+    let site = Site::<Documents>::new(kind);
+    let on_host = !site.hosts.is_empty();
+    let leader = site.leader().forwarding();
+    let session = block_on(leader.open_session()).unwrap();
+    let sparse = || Message::WantSparse { on_host };
+    let requests: [&dyn Fn() -> Message; 3] =
+        [&sparse, &|| Message::WantDeposit, &|| Message::WantBare];
+    for (sequence, request) in (0_u64..).zip(requests) {
+        let expected = Ok(Documents::default().query(request()));
+        assert_eq!(block_on(leader.propose(request())), expected);
+        assert_eq!(block_on(leader.propose_once(&sequence.to_le_bytes(), request())), expected);
+        let in_session = SessionRequest { session, sequence, answered_below: sequence };
+        assert_eq!(block_on(leader.propose_in_session(in_session, request())), expected);
+    }
+    let field = if on_host { "`absent_on_host`" } else { "`absent_on_node`" };
+    assert_eq!(count_lines(&["WARN", "could not receive", field]), 1);
 }
 
 fn wrapped_map_counts_as_equal_in_any_order(kind: Kind) {

@@ -148,3 +148,47 @@ fn panic_ends_only_its_request() {
         assert_eq!(node.insist("/v1/queries", "null").json(200), json!(null));
     }
 }
+
+/// A machine whose results postcard cannot carry.
+#[derive(Default, Serialize, Deserialize)]
+struct Sparse {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
+    count: u8,
+}
+
+impl StateMachine for Sparse {
+    type Command = u8;
+    type Response = Sparse;
+    type Query = u8;
+    type Answer = Sparse;
+
+    fn apply(&mut self, _: &Context, count: u8) -> Sparse {
+        self.query(count)
+    }
+
+    fn query(&self, count: u8) -> Sparse {
+        Sparse { note: None, count }
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn result_with_a_left_out_field_is_returned_by_its_node() {
+    let service = Service::<Sparse>::of_machine(3, Routes::new, |_| (), |_| ());
+    let leader = || service.at(service.cluster.wait_for_leader());
+    let expected = json!({"count": 7});
+    for node in [leader(), leader().with("idempotency-key", "key")] {
+        assert_eq!(node.insist("/v1/commands", "7").json(200), expected);
+    }
+    for id in service.cluster.ids() {
+        assert_eq!(service.at(id).insist("/v1/queries", "7").json(200), expected);
+    }
+}
