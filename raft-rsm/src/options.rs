@@ -293,25 +293,28 @@ impl Options {
         self.core.write_stall_max = self.core.write_stall_max.max(self.core.election_timeout);
     }
 
-    /// Refuses times with which a node would do nothing but send heartbeats, or would never elect a leader,
-    /// apply an entry or answer a request.
-    fn check_times(&self) -> Result<(), &'static str> {
+    /// Warns of values that are probably mistakes. They are not refused, because some programs work with them.
+    /// For example, the only voter of a cluster needs no election timeout.
+    pub(crate) fn warn_of_extremes(&self) {
         const YEAR: Duration = Duration::from_secs(366 * 24 * 60 * 60);
-        // The core has an error of its own for an interval of 0.
-        let interval = self.core.heartbeat_interval;
-        if !interval.is_zero() && interval < Duration::from_micros(100) {
-            return Err("heartbeat_interval is shorter than 0.1 ms");
+        let core = &self.core;
+        let warn = |problem: &str| tracing::warn!(node = %core.id, "{problem}");
+        if core.heartbeat_interval < Duration::from_micros(100) {
+            warn("heartbeat_interval is shorter than 0.1 ms, so heartbeats may keep a leader busy");
         }
         if self.request_timeout < Duration::from_millis(1) {
-            return Err("request_timeout is shorter than 1 ms");
+            warn("request_timeout is shorter than 1 ms, so most requests may time out");
         }
-        if self.core.election_timeout > YEAR {
-            return Err("election_timeout is longer than a year");
+        if core.election_timeout > YEAR {
+            warn("election_timeout is longer than a year, so this node replaces no failed leader");
         }
         if self.batch_delay_max > YEAR {
-            return Err("batch_delay_max is longer than a year");
+            warn("batch_delay_max is longer than a year, so a follower may not apply its entries");
         }
-        Ok(())
+        // The library's own entries, such as the one that opens a session, count as commands.
+        if core.limits.command_bytes_max < 64 {
+            warn("command_bytes_max is less than 64, so sessions and upgrades may fail");
+        }
     }
 
     /// Checks the options for a transport that carries packets of up to `packet_bytes_max` bytes.
@@ -321,12 +324,6 @@ impl Options {
         /// joint.
         const OTHER_BYTES: usize =
             16 * KIB + 2 * Configuration::MEMBERS_MAX * (Member::ADDRESS_BYTES_MAX + 32);
-        /// The library's own entries, such as the one that opens a session, count as commands.
-        const COMMAND_BYTES_MIN: usize = 64;
-        self.check_times()?;
-        if self.core.limits.command_bytes_max < COMMAND_BYTES_MIN {
-            return Err("command_bytes_max is less than 64");
-        }
         let chunk_bytes = self.snapshot_chunk_bytes;
         if chunk_bytes == 0 {
             return Err("snapshot_chunk_bytes is 0");

@@ -23,9 +23,7 @@ use crate::transport::{
     BindError, Connector, Streams, TcpConnector, TcpLimits, TcpOptions, TcpTransport,
     TransportFactory, bind_addresses,
 };
-use crate::{
-    Cluster, ClusterId, Identity, Quoted, Runtime, ServeError, StartError, Transport, check_address,
-};
+use crate::{Cluster, ClusterId, Identity, Quoted, Runtime, ServeError, Transport, check_address};
 
 /// How long a starting node waits for its previous process to release the directory or the port. The kernel
 /// needs a few milliseconds to clean up a killed process, and longer if the process used a lot of memory.
@@ -111,7 +109,6 @@ impl Sockets {
     /// Checks the settings, and creates the runtime if the user has chosen none.
     pub(crate) fn prepare(self) -> Result<Prepared, ServeError> {
         self.refuse_unsupported()?;
-        self.limits.check().map_err(StartError::Options)?;
         if self.listen_address().is_none() && (self.has_port() || self.advertise.is_none()) {
             return Err(ServeError::NotAMember { id: self.id, cluster: self.cluster });
         }

@@ -69,8 +69,8 @@ impl TcpOptions {
 /// The limits of all queues, buffers and waits of a transport or connector, over TCP or over
 /// [`Streams`](super::Streams).
 ///
-/// `connect_timeout`, `handshake_timeout`, `write_timeout`, `keep_alive` and `silence_max` must be at least 1 ms,
-/// and `requests_inflight_max` must not be 0. Otherwise a node does not start, and each call of a client fails.
+/// A node or a client warns if `connect_timeout`, `handshake_timeout`, `write_timeout` or `silence_max` is below
+/// 1 ms, or if `requests_inflight_max` is 0. A `keep_alive` below 1 ms counts as 1 ms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpLimits {
     /// The maximum length of a packet, request or answer, in bytes. A longer one is not sent, and a
@@ -142,24 +142,29 @@ pub struct TcpLimits {
 }
 
 impl TcpLimits {
-    /// Refuses limits with which no connection can work.
-    pub(crate) fn check(&self) -> Result<(), &'static str> {
-        const TIME_MIN: Duration = Duration::from_millis(1);
-        for (time, problem) in [
-            (self.connect_timeout, "connect_timeout is shorter than 1 ms"),
-            (self.handshake_timeout, "handshake_timeout is shorter than 1 ms"),
-            (self.write_timeout, "write_timeout is shorter than 1 ms"),
-            (self.keep_alive, "keep_alive is shorter than 1 ms"),
-            (self.silence_max, "silence_max is shorter than 1 ms"),
+    const TIME_MIN: Duration = Duration::from_millis(1);
+
+    /// Warns of limits that are probably mistakes. They are not refused, because a fast network can meet a short
+    /// timeout, and an embedded node may have no clients.
+    pub(crate) fn warn_of_extremes(&self) {
+        for (time, name) in [
+            (self.connect_timeout, "connect_timeout"),
+            (self.handshake_timeout, "handshake_timeout"),
+            (self.write_timeout, "write_timeout"),
+            (self.silence_max, "silence_max"),
         ] {
-            if time < TIME_MIN {
-                return Err(problem);
+            if time < TcpLimits::TIME_MIN {
+                tracing::warn!("{name} is shorter than 1 ms, so connections may fail");
             }
         }
         if self.requests_inflight_max == 0 {
-            return Err("requests_inflight_max is 0");
+            tracing::warn!("requests_inflight_max is 0, so the requests of clients may fail");
         }
-        Ok(())
+    }
+
+    /// Without a pause between keep-alive frames, a connection would keep its thread busy.
+    pub(crate) fn with_valid_keep_alive(self) -> TcpLimits {
+        TcpLimits { keep_alive: self.keep_alive.max(TcpLimits::TIME_MIN), ..self }
     }
 }
 

@@ -40,7 +40,7 @@ macro_rules! transport_and_connector {
             /// [`Transport::start`].
             ///
             /// # Errors
-            /// The listen address or a limit is invalid, or the port is in use.
+            /// The listen address is invalid, or the port is in use.
             pub fn bind(
                 options: TcpOptions,
                 runtime: Arc<$runtime>,
@@ -51,7 +51,7 @@ macro_rules! transport_and_connector {
             /// Does the same as [`Self::bind`], with mutual TLS. `None` means plain TCP.
             ///
             /// # Errors
-            /// The listen address or a limit is invalid, or the port is in use.
+            /// The listen address is invalid, or the port is in use.
             #[cfg(feature = "tls")]
             pub fn bind_with_tls(
                 options: TcpOptions,

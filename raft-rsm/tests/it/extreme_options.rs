@@ -1,5 +1,5 @@
 //! Starts nodes, hosts and clients with extreme values of their options. Each value must be refused at the
-//! start, or the cluster must work.
+//! start, or cause a warning, or the cluster must work.
 
 use std::path::Path;
 use std::pin::pin;
@@ -19,6 +19,7 @@ use raft_rsm::{
 use test_support::{TIME_LIMIT, eventually, free_members, short_or_long};
 
 use crate::hosts::Sum;
+use crate::logs::{has_line, record_logs};
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum Extreme {
@@ -153,8 +154,8 @@ const KNOBS: &[Knob] = knobs! {
 };
 
 /// A low value of these options tells the library to refuse requests, or to give up on them. Such a request
-/// need not succeed, but it must end. A client cannot refuse its options before its first request.
-const RESTRICTIONS: [&str; 22] = [
+/// need not succeed, but it must end.
+const RESTRICTIONS: [&str; 21] = [
     ".node.core.limits.reads_pending_max",
     ".node.snapshot_timeout",
     ".node.requests_pending_max",
@@ -175,9 +176,23 @@ const RESTRICTIONS: [&str; 22] = [
     ".client_limits.connect_timeout",
     ".client_limits.handshake_timeout",
     ".client_limits.write_timeout",
-    ".client_limits.keep_alive",
     ".client_limits.silence_max",
 ];
+
+/// Returns whether a node warns of this value. Its requests then need not succeed, but they must end.
+fn causes_warning(name: &str, extreme: Extreme) -> bool {
+    match name {
+        ".node.core.election_timeout" | ".node.batch_delay_max" => extreme == Extreme::Max,
+        ".node.core.heartbeat_interval" => extreme == Extreme::One,
+        ".limits.requests_inflight_max" => extreme == Extreme::Zero,
+        ".node.request_timeout"
+        | ".node.core.limits.command_bytes_max"
+        | ".limits.handshake_timeout"
+        | ".limits.write_timeout"
+        | ".limits.silence_max" => extreme != Extreme::Max,
+        _ => false,
+    }
+}
 
 #[derive(Copy, Clone, Debug)]
 enum Setup {
@@ -225,6 +240,7 @@ impl Trial {
             let knob = KNOBS.iter().find(|knob| knob.name == *name).unwrap();
             (knob.set)(&mut settings, *extreme);
             must_work &= *extreme == Extreme::Max || !RESTRICTIONS.contains(name);
+            must_work &= !causes_warning(name, *extreme);
         }
         if !must_work {
             settings.client.deadline = settings.client.deadline.min(Duration::from_millis(50));
@@ -261,6 +277,10 @@ impl Trial {
             }
         }
         self.use_cluster(&client.connect());
+        // A leader waits for its successor for up to an election timeout.
+        if nodes.len() > 1 && self.settings.node.core.election_timeout == Duration::MAX {
+            return;
+        }
         end_of(join_all(nodes.iter().map(Raft::shutdown)));
         for node in nodes {
             assert_eq!(end_of(node.stopped()), StopReason::Shutdown);
@@ -358,21 +378,29 @@ fn each_extreme_option_alone_is_refused_or_works() {
 }
 
 #[test]
-fn node_refuses_times_with_which_it_cannot_work() {
-    let dir = tempfile::tempdir().unwrap();
-    for change in [
-        (".node.core.heartbeat_interval", Extreme::One),
-        (".node.core.election_timeout", Extreme::Max),
-        (".node.request_timeout", Extreme::Zero),
-        (".node.batch_delay_max", Extreme::Max),
-        (".limits.handshake_timeout", Extreme::Zero),
-        (".limits.keep_alive", Extreme::Zero),
-    ] {
-        let dir = dir.path().join(format!("{}{:?}", change.0, change.1));
-        std::fs::create_dir(&dir).unwrap();
-        let options = Trial::new(&[change], 1).serve_options(NodeId(1), &dir);
-        let error = end_of(options.serve(Sum::<0>(0))).unwrap_err().to_string();
-        assert!(error.contains(change.0.rsplit('.').next().unwrap()), "{error}");
+fn node_starts_with_a_doubtful_value_and_warns() {
+    record_logs();
+    let all = KNOBS.iter().flat_map(|knob| EXTREMES.map(|extreme| (knob.name, extreme)));
+    for change in all.filter(|(name, extreme)| causes_warning(name, *extreme)) {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Trial::new(&[change], 1).serve_options(NodeId(1), dir.path());
+        let node = end_of(options.serve(Sum::<0>(0))).unwrap();
+        let name = change.0.rsplit('.').next().unwrap();
+        assert!(has_line(&["WARN", &format!("{name} is ")]), "{name}");
+        if !["request_timeout", "command_bytes_max"].contains(&name) {
+            eventually(name, || end_of(node.propose(1)).ok());
+        }
+        end_of(node.shutdown());
+    }
+}
+
+#[test]
+fn calls_end_with_each_doubtful_value() {
+    let all = KNOBS.iter().flat_map(|knob| EXTREMES.map(|extreme| (knob.name, extreme)));
+    for change in all.filter(|(name, extreme)| causes_warning(name, *extreme)) {
+        for setup in [Setup::Nodes(3), Setup::Host] {
+            is_refused_or_works(Case { setup, changes: vec![change] });
+        }
     }
 }
 

@@ -159,6 +159,7 @@ impl Starting {
         let handle = &self.replica.raft.handle;
         let options = self.options.clone();
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
+        options.warn_of_extremes();
         let (mut restored, lost) = storage.load_partial().await?;
         let own_version = machine.version().min(options.version_max);
         let log = (&mut restored, lost);

@@ -320,10 +320,8 @@ impl Caller {
         Ok(dialled)
     }
 
-    /// Fails if the limits allow no connection. Also fails if the network's runtime cannot be created, because
-    /// the dialling task would then never start.
+    /// Fails if the network's runtime cannot be created, because the dialling task would then never start.
     fn check_network(&self) -> Result<(), String> {
-        self.context.limits.check().map_err(|problem| format!("this client's limit {problem}"))?;
         let runtime = self.context.network.runtime();
         runtime.map(drop).map_err(|error| format!("this process cannot open a socket: {error}"))
     }

@@ -68,6 +68,7 @@ impl Context {
         tls: MaybeTls,
         span: Span,
     ) -> Arc<Context> {
+        span.in_scope(|| limits.warn_of_extremes());
         let (task_token, tasks_ended) = oneshot::channel();
         let (_stop, stopped) = oneshot::channel();
         let running = Running { task_token: Arc::new(task_token), _stop, connections: Vec::new() };
@@ -75,7 +76,7 @@ impl Context {
             network,
             run: RunId(runtime.random()),
             runtime,
-            limits,
+            limits: limits.with_valid_keep_alive(),
             tls,
             counters: Counters::default(),
             resolver: Resolver::new(),

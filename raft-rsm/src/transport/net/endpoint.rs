@@ -1,7 +1,6 @@
 //! A node's transport: its start and shutdown, and one [`Link`] for each peer in its peer list.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::time::Duration;
@@ -80,8 +79,6 @@ impl Endpoint {
         context: Arc<Context>,
     ) -> Result<Arc<Endpoint>, BindError> {
         let failed = |source| BindError { address: options.listen.clone(), source };
-        let invalid = |problem| failed(io::Error::new(io::ErrorKind::InvalidInput, problem));
-        context.limits.check().map_err(invalid)?;
         let Port { listener, sockets, local_address, advertised } =
             context.network.listen(&options).map_err(failed)?;
         let has_name = local_address.is_some_and(|bound| !bound.ip().is_unspecified())
