@@ -231,9 +231,9 @@ impl HostStatus {
         HostStatus { waits_for, missing, named_voters, in_contact, hangs, details, ..self }
     }
 
-    /// Returns whether the host is healthy, is not drained, and has disk space for another replica.
+    /// Returns whether the host is healthy, and has disk space for another replica.
     pub(super) fn takes_replicas(&self) -> bool {
-        self.failure.is_none() && !self.hangs && self.room_bytes > 0 && !self.details.is_drained
+        self.failure.is_none() && !self.hangs && self.room_bytes > 0
     }
 }
 

@@ -5,6 +5,10 @@
 //! The mark (`groups/drained.rs`) keeps other drains from filling the host again. A host that hangs can neither
 //! delete nor add replicas, so there it is enough that each of its groups has moved.
 //!
+//! An operator may also drain hosts in turn, for maintenance, so that only a drained host is left as a target. A
+//! drain then uses that host again, but only for a minority of a group's voters. So the group survives if the
+//! operator wipes that host after all.
+//!
 //! After a successful drain, the operator wipes the host. Suppose that only the link from the client to this
 //! host has failed, and that the host has the only replica of some group. No other host knows this group, so
 //! the drain cannot find it. If the drain still succeeded, the group's data would be lost. A *silent* host,
@@ -23,7 +27,7 @@ use raft_core::NodeId;
 use super::{HostClient, Replicas};
 use crate::codec::refusal::Symptom;
 use crate::host::groups::ids;
-use crate::host::protocol::{Request, Terms, encode};
+use crate::host::protocol::{Change, Request, Terms, encode};
 use crate::host::{GroupError, GroupId, GroupStatus, HostStatus, hash};
 use crate::sync::lock;
 
@@ -45,8 +49,12 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// keeps adding groups to the drained hosts, and the call fails.
 const SEARCHES_MAX: usize = 8;
 
-/// The hosts that are not drained, and can receive replicas. Each host's [`HostStatus::replicas`] also counts
-/// the replicas that the drain plans to move to that host.
+/// The pause before a drained host is used again. Its own drain may have just emptied it, and would fail if its
+/// last search found new replicas there.
+const REUSE_AFTER: Duration = Duration::from_secs(1);
+
+/// The hosts that no drain is emptying. Each host's [`HostStatus::replicas`] also counts the
+/// replicas that the drain plans to move to that host.
 type Targets = BTreeMap<NodeId, HostStatus>;
 
 /// The result of one search, in which the client asks all hosts for their replicas.
@@ -73,9 +81,10 @@ impl HostClient {
     /// suitable host with the fewest replicas. Up to 128 groups move at the same time, and the deadline applies
     /// to each group.
     ///
-    /// The call first marks the hosts as drained, even if it fails later. No drain moves a replica to such a
-    /// host, until its directory is emptied or [`HostClient::place`] names it. The call succeeds only after
-    /// it has seen that no group needs these hosts.
+    /// The call first marks the hosts as drained, even if it fails later. It succeeds only after it has seen that
+    /// no group needs these hosts. Later drains avoid such a host, until its directory is emptied or
+    /// [`HostClient::place`] names it. But if no other host can take a replica, they use an empty drained host
+    /// for a minority of the group's voters, which ends its mark.
     ///
     /// A drained host is considered down if it does not answer for 10 seconds (or for the deadline, if that
     /// is shorter), and no other host is in contact with it. The call cannot find a group whose hosts are all
@@ -164,6 +173,7 @@ impl HostClient {
                     continue;
                 }
                 match self.search_other(host, drained, &mut search).await {
+                    Ok(status) if status.details.is_drained && status.replicas > 0 => {}
                     // The operator may have left a host out of the list because it is about to go.
                     Ok(status) => search.targets.extend(is_listed.then_some((host, status))),
                     Err(error) => _ = search.error.get_or_insert(error),
@@ -283,6 +293,7 @@ impl HostClient {
             let attempt = || async {
                 let (leader, replicas, silent) = self.leader(id).await?;
                 let voters = choose(&replicas[&leader], &replicas, hosts, &mut lock(targets))?;
+                self.reuse_drained(&replicas[&leader], &voters, targets).await?;
                 let placed =
                     self.try_place(id, (leader, replicas, silent), &voters, Terms::AUTOMATIC).await;
                 if placed.is_err() {
@@ -292,6 +303,26 @@ impl HostClient {
             };
             self.repeat(attempt).await
         })
+    }
+
+    /// Starts a replica on each of `voters` that was drained before the search, which removes its mark.
+    async fn reuse_drained(
+        &self,
+        group: &GroupStatus,
+        voters: &[NodeId],
+        targets: &Mutex<Targets>,
+    ) -> Result<(), GroupError> {
+        for host in voters {
+            let was_drained = lock(targets).get(host).is_some_and(|it| it.details.is_drained);
+            let is_new = !group.configuration.is_voter(*host);
+            if was_drained && is_new && self.status(*host).await?.details.is_drained {
+                self.runtime.sleep(REUSE_AFTER).await;
+                let terms = Terms { known_voter: group.known_voter(), ..Terms::default() };
+                let join = Change::Join { machine: group.machine.clone(), origin: group.origin };
+                self.change_on(terms, *host, group.id, join).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes those of `hosts` from the targets that another drain has marked since the search.
@@ -315,15 +346,20 @@ fn choose(
     while let Some(at) = voters.iter().position(|voter| drained.contains(voter)) {
         // The first choice is a host that already has a replica of the group, which an interrupted call may
         // have started. After that, ready hosts come before unready ones, and then hosts with fewer replicas
-        // before those with more.
+        // before those with more. A drained host is the last resort.
+        let stays = |voter: &&NodeId| targets.get(*voter).is_some_and(|it| !it.details.is_drained);
+        let has_safe_majority = 2 * voters.iter().filter(stays).count() > voters.len();
         let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
         let free = targets.values_mut().filter(|it| {
             !voters.contains(&it.id)
                 && it.takes_replicas()
+                && (has_safe_majority || !it.details.is_drained)
                 && it.machines.contains(&leader.machine)
                 && (it.replicas < it.replicas_max || has_replica(it))
         });
-        let best = free.min_by_key(|it| (!has_replica(it), it.waits_for.is_some(), it.replicas));
+        let best = free.min_by_key(|it| {
+            (it.details.is_drained, !has_replica(it), it.waits_for.is_some(), it.replicas)
+        });
         let target = best.ok_or_else(|| {
             GroupError::Refused(format!(
                 "no other host works, and has the machine and the room for group {}; add a host, or name a \

@@ -163,8 +163,9 @@ pub(super) async fn destroy(args: DestroyArgs) -> Result<(), Failure> {
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
-Each replica goes to the other host with the fewest replicas, among those that work and have room. A drained host gets none, \
-until you empty it or name it in `group place`. The groups keep the number of their replicas, and serve during the move. \
+Each replica goes to the other host with the fewest replicas, among those that work and have room. A host that was drained \
+earlier is used only as a last resort, for a minority of a group's voters, and with a warning. So name all hosts that must \
+stay empty. The groups keep the number of their replicas, and serve during the move. \
 If the command is interrupted, run it again. A restart needs no drain.
 
 Exit code 0 means that the command has seen each host without a replica that a group needs, so you can empty it. The \
@@ -194,9 +195,16 @@ pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), 
     }
     let progress = Progress::new("moved");
     let drained = client.drain_with(&hosts, |result, all| progress.count(result, all));
-    progress.watch(&common, drained).await?;
+    let result = progress.watch(&common, drained).await;
     // Ask again, because a host may have failed during the drain.
     let answers = client.discover().await;
+    for host in survey.statuses().filter(|it| it.details.is_drained).map(|it| it.id) {
+        if matches!(answers.get(&host), Some(Ok(now)) if !now.details.is_drained && now.replicas > 0)
+        {
+            warn_of_reuse(host);
+        }
+    }
+    result?;
     for host in &hosts {
         let state = match answers.get(host) {
             Some(Ok(status))
@@ -219,4 +227,10 @@ pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), 
         ));
     }
     Ok(())
+}
+
+pub(super) fn warn_of_reuse(host: NodeId) {
+    warn(&format!(
+        "host {host} was drained, but is used again; drain it once more before you empty it"
+    ));
 }

@@ -11,6 +11,7 @@ use raft_rsm::storage::Inspection;
 use raft_rsm::{NodeId, with_causes};
 use serde_json::json;
 
+use super::changes::warn_of_reuse;
 use super::progress::{Progress, reporting};
 use super::{Common, NewGroup, host, joined, warn};
 use crate::command_line::named;
@@ -91,17 +92,15 @@ impl RestoreArgs {
         if on.is_empty() {
             let voters = found.configuration().into_iter().flat_map(|members| members.voters());
             on.extend(voters.map(|voter| voter.id));
-            if let Some(host) =
-                survey.statuses().find(|it| it.details.is_drained && on.contains(&it.id))
-            {
-                return Err(Failure::refused(format!(
-                    "the backup names host {}, which is drained; choose the hosts with --on",
-                    host.id
-                )));
-            }
         }
         let new = NewGroup { machine, on };
         new.check(survey).map(|()| (new, found.group))
+    }
+}
+
+fn warn_of_drained_hosts(survey: &Survey, is_used: impl Fn(NodeId) -> bool) {
+    for host in survey.statuses().filter(|it| it.details.is_drained && is_used(it.id)) {
+        warn_of_reuse(host.id);
     }
 }
 
@@ -122,6 +121,7 @@ async fn one(id: GroupId, args: &RestoreArgs) -> Result<(), Failure> {
     };
     let (new, _) = reporting(args.plan(dir, &survey), || "verifying the backup".to_owned()).await?;
     let first = *new.on.first().ok_or_else(|| Failure::environment("--on names no host"))?;
+    warn_of_drained_hosts(&survey, |host| new.on.contains(&host));
     let bytes = Cell::new(None);
     let restored =
         client.restore(id, &new.machine, first, dir, |sent, all| bytes.set(Some((sent, all))));
@@ -163,10 +163,11 @@ async fn several(args: &RestoreArgs) -> Result<(), Failure> {
     };
     let state = || format!("verified {} of {} backups", verified.get(), groups.len());
     let plans = reporting(plan_all, state).await?;
+    warn_of_drained_hosts(&survey, |host| plans.values().any(|new| new.on.contains(&host)));
     if args.all {
         // The tombstones come first, so that no program finds the restored groups without them.
         let hosts = Vec::from_iter(survey.statuses().map(|it| it.id));
-        let restore = async |id| client.restore_tombstone(id, &hosts).await;
+        let restore = async |id| restore_tombstone(&client, id, &hosts).await;
         let state = || "restoring the ids of the destroyed groups".to_owned();
         reporting(Progress::new("restored").change_all(&destroyed, restore), state).await?;
     }
@@ -189,6 +190,20 @@ async fn several(args: &RestoreArgs) -> Result<(), Failure> {
          `group restore NEW_ID --from {}`",
         set.folder(*first).display()
     )))
+}
+
+/// A group that these hosts have created with the same id does not hinder the restore of the other groups.
+async fn restore_tombstone(
+    client: &HostClient,
+    id: GroupId,
+    hosts: &[NodeId],
+) -> Result<(), GroupError> {
+    let result = client.restore_tombstone(id, hosts).await;
+    if matches!(result, Err(GroupError::Refused(_))) && Group::of(client, id).await.is_ok() {
+        warn(&format!("group {id} is kept, although the backup lists its id as destroyed"));
+        return Ok(());
+    }
+    result
 }
 
 fn check_label(label: &GroupLabel, id: GroupId, survey: &Survey) -> Result<(), Failure> {

@@ -58,7 +58,10 @@ pub(super) async fn hosts(HostsArgs { check, common }: HostsArgs) -> Result<(), 
     let row = |(id, address)| host_row(id, address, survey.statuses().find(|it| it.id == id));
     let mut text = table(heading, &Vec::from_iter(common.cluster.addresses().map(row)));
     for host in survey.statuses().filter(|it| it.details.is_drained) {
-        text += &format!("host {} is drained, and gets replicas only if you name it\n", host.id);
+        text += &format!(
+            "host {} is drained, and gets replicas only if you name it, or as a last resort\n",
+            host.id
+        );
     }
     common.print(&format!("{text}\n{}", totals(&survey)), &survey.json(&findings))?;
     findings.iter().filter(|_| !common.json).for_each(|it| warn(&it.to_string()));

@@ -109,14 +109,38 @@ fn backup_does_not_choose_between_a_group_and_its_old_copy() {
 }
 
 #[test]
-fn restore_needs_the_name_of_a_drained_host() {
+fn restore_on_a_drained_host_succeeds_with_a_warning() {
     let hosts = Hosts::new(2);
     let _running = [1, 2].map(|id| hosts.start(id, ""));
     hosts.create_marked_group("1");
     hosts.json("group backup 1 --to one");
     hosts.json("drain 1");
-    hosts.fails("group restore 2 --from one", 1, "is drained");
-    hosts.json("group restore 2 --from one --on 1");
+    hosts.fails("group restore 2 --from one", 0, "host 1 was drained");
+    hosts.json("group show 2");
+}
+
+#[test]
+fn drain_warns_if_it_uses_a_drained_host_again() {
+    let hosts = Hosts::new(4);
+    let _running = [1, 2, 3, 4].map(|id| hosts.start(id, ""));
+    hosts.create_marked_group("1,2,3");
+    hosts.json("drain 1");
+    hosts.fails("drain 2", 0, "host 1 was drained");
+}
+
+#[test]
+fn restore_keeps_a_group_whose_id_the_backup_has_destroyed() {
+    let hosts = Hosts::new(1);
+    let _old = hosts.start(1, "");
+    hosts.json("group create 1-2 --machine lengths --on 1");
+    block_on(hosts.client().destroy(GroupId(1))).unwrap();
+    hosts.json("group backup --all --to all");
+    let others = Hosts::new(1);
+    let _new = others.start(1, " --cluster-id 00000000000000bb");
+    others.create_marked_group("1");
+    let line = format!("group restore --all --from {}", hosts.site.path("all").display());
+    others.fails(&line, 0, "group 1 is kept");
+    assert_eq!(others.json("group list").as_array().unwrap().len(), 2);
 }
 
 #[test]

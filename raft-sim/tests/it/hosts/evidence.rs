@@ -24,10 +24,39 @@ fn two_drains_at_once_leave_both_hosts_empty() {
 }
 
 #[test]
-fn drained_host_is_no_target_until_place_names_it() {
-    with_groups(4, 2, |world, groups| {
+fn hosts_can_be_drained_in_turn() {
+    with_groups(4, 3, |world, groups| {
+        Box::pin(async move {
+            write(world, groups, 1).await;
+            for host in &world.ids {
+                world.patient_client().drain(&[*host]).await.unwrap();
+                assert_eq!(world.host(*host).unwrap().status().replicas, 0);
+            }
+            assert_counts(world, groups, 1).await;
+        })
+    });
+}
+
+#[test]
+fn drained_host_stays_empty_while_another_target_exists() {
+    with_groups(5, 4, |world, _| {
+        Box::pin(async move {
+            for host in [ONE, TWO] {
+                world.patient_client().drain(&[host]).await.unwrap();
+            }
+            assert_eq!([ONE, TWO].map(|it| world.host(it).unwrap().status().replicas), [0, 0]);
+        })
+    });
+}
+
+#[test]
+fn drained_host_gets_no_needed_voter_until_place_names_it() {
+    with_groups(3, 2, |world, groups| {
         Box::pin(async move {
             let client = world.patient_client();
+            for id in groups {
+                client.place(*id, &[ONE, TWO]).await.unwrap();
+            }
             client.drain(&[ONE]).await.unwrap();
             world.crash(ONE, Crash::PowerLost);
             world.start(ONE);
