@@ -37,8 +37,9 @@ authority.json away from all of them. After --renew or --revoke, copy the folder
 within a second. docs/tls.md shows the same with an authority of your own.
 
 Exit code 0 means that each written file was read back, and that each new certificate works with the other files of its \
-folder. So does the certificate of each --client, and, in a run without --client, --renew and --revoke, that of each node \
-in --cluster. Any other folder that does not work causes a warning, unless it is revoked or was moved away."))]
+folder. So does the certificate of each --client, unless its key was moved away. A run with only --cluster that has nothing \
+to add checks the listed nodes in the same way. Any other folder that does not work causes a warning, unless it is revoked \
+or was moved away."))]
 pub(super) struct CertsArgs {
     /// The nodes and their addresses: ID=HOST:PORT,ID=HOST:PORT,... The first run needs this option
     #[arg(long, value_name = "CLUSTER", value_parser = members)]
@@ -74,8 +75,9 @@ pub(super) struct CertsArgs {
 pub(super) fn certs(args: &CertsArgs) -> Result<(), Failure> {
     let folders = update(args).map_err(Failure::environment)?;
     let mut failures = Vec::new();
+    let has_new = folders.iter().any(|folder| folder.state == State::New);
     for folder in &folders {
-        let is_wanted = folder.state == State::New || is_asked_for(args, &folder.name);
+        let is_wanted = folder.state == State::New || is_asked_for(args, folder, has_new);
         match read_back::problem(folder, is_wanted) {
             Some(problem) if is_wanted => failures.push(problem),
             Some(problem) => tell(&format!("warning: {}", one_line(&problem))),
@@ -96,14 +98,18 @@ pub(super) fn certs(args: &CertsArgs) -> Result<(), Failure> {
 }
 
 /// Returns whether a working certificate in this folder is the purpose of the run. `--cluster` often comes from
-/// the environment, so it counts only if no other option gives the run a purpose.
-fn is_asked_for(args: &CertsArgs, folder: &str) -> bool {
+/// the environment, so it counts only if neither another option nor a new folder gives the run a purpose.
+fn is_asked_for(args: &CertsArgs, folder: &Folder, has_new: bool) -> bool {
+    let is_kept = folder.state == State::Kept;
+    // A careful operator keeps a key only on the machine of its owner.
+    if is_kept && !folder.dir.join("tls.key").exists() {
+        return false;
+    }
     if args.client.is_empty() && args.revoke.is_empty() && !args.renew {
         let mut nodes = args.cluster.iter().flat_map(Cluster::addresses);
-        return nodes.any(|(id, _)| folder == format!("node{id}"));
+        return is_kept && !has_new && nodes.any(|(id, _)| folder.name == format!("node{id}"));
     }
-    args.client.iter().any(|(name, _)| name == folder)
-        && !args.revoke.iter().any(|name| name == folder)
+    args.client.iter().any(|(name, _)| *name == folder.name) && !args.revoke.contains(&folder.name)
 }
 
 fn row(folder: &Folder) -> [String; 3] {

@@ -142,3 +142,16 @@ fn certs_fails_only_if_a_wanted_folder_does_not_work() {
     site.fails(&mut certs("--cluster 1=localhost:1"), 2, "cannot be used");
     site.fails(&mut certs("--renew"), 2, "cannot be used");
 }
+
+#[test]
+fn certs_adds_a_node_beside_folders_that_are_out_of_use() {
+    let site = Site::new(0);
+    let certs = |options: &str| site.raftctl(&format!("certs --out certs --json {options}"));
+    let three = "--cluster 1=localhost:1,2=localhost:2,3=localhost:3";
+    site.json(&mut certs(three));
+    site.json(&mut certs("--revoke node1"));
+    fs::remove_file(site.path("certs/node2/tls.key")).unwrap();
+    site.json(&mut certs(three));
+    fs::write(site.path("certs/node3/ca.crt"), "").unwrap();
+    site.fails(&mut certs(&format!("{three},4=localhost:4")), 0, "node3 cannot be used");
+}

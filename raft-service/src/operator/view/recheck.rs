@@ -65,23 +65,46 @@ pub(crate) fn confirmed_leader(statuses: &Statuses) -> Option<&Status> {
                 && (it.term, it.leader) == (leader.term, Some(leader.id))
         })
     };
-    let is_won =
-        |set: &[Member]| set.is_empty() || 2 * set.iter().filter(follows).count() > set.len();
-    let members = &leader.configuration;
-    (is_won(members.voters()) && is_won(members.outgoing())).then_some(leader)
+    has_majority(leader, follows).then_some(leader)
 }
 
-/// Waits until there is a [`confirmed_leader`], and returns its id. Returns `None` after `ends_at`.
+/// Returns the status of a leader that has lately heard from a majority of the voters, by its own account. This is
+/// the only evidence if the command reaches too few voters, for example through one forwarded port.
+pub(crate) fn leader_in_contact(statuses: &Statuses) -> Option<&Status> {
+    let leader = freshest(statuses).filter(|it| it.role == Role::Leader)?;
+    let may_follow = |voter: &&Member| match statuses.get(&voter.id) {
+        Some(Ok(status)) => (status.term, status.leader) == (leader.term, Some(leader.id)),
+        Some(Err(_)) | None => !leader.silent.contains(&voter.id),
+    };
+    has_majority(leader, may_follow).then_some(leader)
+}
+
+fn has_majority(leader: &Status, counts: impl Fn(&&Member) -> bool + Copy) -> bool {
+    let is_won =
+        |set: &[Member]| set.is_empty() || 2 * set.iter().filter(counts).count() > set.len();
+    is_won(leader.configuration.voters()) && is_won(leader.configuration.outgoing())
+}
+
+/// Waits until there is a [`confirmed_leader`], and returns its id. At `ends_at`, a [`leader_in_contact`]
+/// suffices, because a leader that is cut off has had the whole wait to notice that.
 pub(crate) async fn wait_for_leader(client: &Client, ends_at: Instant) -> Option<NodeId> {
     let mut wait = ANSWER_WAIT;
     loop {
         let statuses = look_once(client, wait).await;
         let leader = confirmed_leader(&statuses).map(|it| it.id);
         let left = ends_at.saturating_duration_since(Instant::now());
-        if leader.is_some() || left.is_zero() {
+        if leader.is_some() {
             return leader;
         }
-        wait = wait.saturating_mul(2).min(left);
+        if left.is_zero() {
+            let id = leader_in_contact(&statuses)?.id;
+            tell(&format!(
+                "warning: too few voters can be reached to confirm that node {id} leads, but it reports that a majority answers it"
+            ));
+            return Some(id);
+        }
+        // The last look decides, so it must not be shorter than the earlier ones.
+        wait = wait.saturating_mul(2).min(left).max(wait);
         sleep(PAUSE).await;
     }
 }

@@ -250,6 +250,20 @@ fn leader_is_confirmed_only_by_a_majority_of_its_term() {
 }
 
 #[test]
+fn leader_vouches_only_for_voters_that_cannot_be_asked() {
+    let mut survey = healthy(&template(), 3);
+    let leader = |survey: &Survey| recheck::leader_in_contact(&survey.statuses).map(|it| it.id);
+    survey.fail(3, "refused");
+    survey.at(1).silent = vec![NodeId(3)];
+    survey.at(2).leader = None;
+    assert_eq!(leader(&survey), None);
+    survey.fail(2, "refused");
+    assert_eq!(leader(&survey), Some(NodeId(1)));
+    survey.at(1).silent = vec![NodeId(2), NodeId(3)];
+    assert_eq!(leader(&survey), None);
+}
+
+#[test]
 fn refused_transfer_names_the_impairment_of_its_target() {
     let mut survey = healthy(&template(), 3);
     survey.impair(Impairment::Restoring);
