@@ -79,9 +79,16 @@ pub(crate) fn in_writes(writer: &Writer) -> Result<Vec<String>, SqlError> {
     let schema = Arc::new(Schema::read(connection)?);
     let mut mistakes = Vec::new();
     for table in tables(connection)? {
-        mistakes.extend(in_writes_to(writer, &schema, &table, &[])?);
+        mistakes.extend(in_writes_to(writer, &schema, &table, &[])?.into_iter().map(|it| it.text));
     }
     Ok(mistakes)
+}
+
+/// Why a write to a table can fail.
+pub(crate) struct WriteMistake {
+    pub(crate) text: String,
+    /// Whether the write fails whatever its values are. A refused function fails only if a command reaches it.
+    pub(crate) is_certain: bool,
 }
 
 /// The program of a write includes its triggers and defaults. The insert has values for the columns `given`.
@@ -90,13 +97,12 @@ pub(crate) fn in_writes_to(
     schema: &Arc<Schema>,
     table: &String,
     given: &[String],
-) -> Result<Vec<String>, SqlError> {
+) -> Result<Vec<WriteMistake>, SqlError> {
     let connection = &writer.connection;
     if schema.virtual_tables.contains(table) {
         let has_trigger = schema.with_shadow_trigger.contains(table);
-        return Ok(Vec::from_iter(
-            has_trigger.then(|| format!("a write to {table} fails: {SHADOW_TRIGGER}")),
-        ));
+        let text = format!("a write to {table} fails: {SHADOW_TRIGGER}");
+        return Ok(Vec::from_iter(has_trigger.then_some(WriteMistake { text, is_certain: true })));
     }
     let name = quoted(table);
     let mut columns = columns(connection, table)?;
@@ -112,11 +118,13 @@ pub(crate) fn in_writes_to(
         ("a deletion from", format!("DELETE FROM {name}")),
     ];
     let mistake = |(write, sql): (&str, String)| {
-        let problem = match writer.as_command(schema, || Ok(program(connection, &sql)?)) {
+        let prepared = writer.as_command(schema, || Ok(program(connection, &sql)?));
+        let is_certain = prepared.is_err();
+        let problem = match prepared {
             Ok(steps) => refusals(&steps, &[]).into_iter().next()?,
             Err(error) => error.message,
         };
-        Some(format!("{write} {table} can fail: {problem}"))
+        Some(WriteMistake { text: format!("{write} {table} can fail: {problem}"), is_certain })
     };
     Ok(writes.into_iter().filter_map(mistake).collect())
 }

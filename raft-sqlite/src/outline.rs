@@ -18,11 +18,14 @@ const SOURCES: &str = r"
         SELECT tables.name AS owner, info.* FROM tables, pragma_table_xinfo(tables.name) AS info
     )";
 
-/// A command can depend on each of these facts. Any unique index on the same columns serves as a key.
-const REQUIRED: &str = "
+/// A command can depend on each of these facts.
+const NAMES: &str = "
     SELECT type || ' ' || name FROM objects WHERE type <> 'table'
-    UNION SELECT 'table ' || owner || ' with the column ' || name FROM columns
-    UNION SELECT 'unique key of ' || owner || ' on ' || group_concat(name, ', ' ORDER BY lower(name))
+    UNION SELECT 'table ' || owner || ' with the column ' || name FROM columns";
+
+/// Any unique index on the same columns serves as a key.
+const KEYS: &str = "
+    SELECT 'unique key of ' || owner || ' on ' || group_concat(name, ', ' ORDER BY lower(name))
         FROM columns WHERE pk GROUP BY owner
     UNION SELECT 'unique key of ' || tables.name || ' on ' || group_concat(info.name, ', ' ORDER BY lower(info.name))
         FROM tables, pragma_index_list(tables.name) AS list, pragma_index_info(list.name) AS info
@@ -46,6 +49,8 @@ const DETAILS: &str = "
 pub(crate) struct Outline {
     /// The names of all objects and columns, and the unique keys.
     pub(crate) required: BTreeSet<String>,
+    /// The unique keys among `required`.
+    pub(crate) keys: BTreeSet<String>,
     /// The types, defaults and other constraints, and the definitions of indexes, views and triggers.
     pub(crate) details: BTreeSet<String>,
 }
@@ -57,7 +62,9 @@ impl Outline {
             let texts = select.query_map([], |row| text_at(row, 0))?;
             texts.map(|text| Ok(text?.to_ascii_lowercase())).collect()
         };
-        let mut outline = Outline { required: facts(REQUIRED)?, details: facts(DETAILS)? };
+        let keys = facts(KEYS)?;
+        let mut outline =
+            Outline { required: &facts(NAMES)? | &keys, keys, details: facts(DETAILS)? };
         let mut select = connection.prepare(&format!("{SOURCES} SELECT * FROM objects"))?;
         let read = |row: &Row<'_>| Ok((text_at(row, 0)?, text_at(row, 1)?, text_at(row, 2)?));
         for object in select.query_map([], read)? {

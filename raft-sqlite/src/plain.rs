@@ -18,6 +18,7 @@ use tempfile::TempDir;
 
 use crate::guard::{Clock, LAST_ROWID};
 use crate::image::Size;
+use crate::outline::Outline;
 use crate::plain_version::version_of;
 use crate::schema::check_tables;
 use crate::writer::Writer;
@@ -33,7 +34,8 @@ const WAIT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The file must fit some version N of `M`: it must have all tables, columns, unique keys, indexes, views and
 /// triggers that exist after the first N migrations. It may have further objects. The cluster runs only the
 /// later migrations. If the file fits several versions, its `user_version` decides, unless the later migrations
-/// fail on the file. Otherwise the version with the most similar schema is taken.
+/// fail on the file. Otherwise the version with the most similar schema is taken. The file may lack a unique key
+/// that the later migrations add or remove.
 ///
 /// The call does not change the file, and other programs may use it meanwhile. The call needs free space for
 /// four copies of the database in the parent directory of `backup`.
@@ -79,7 +81,7 @@ fn copy_for_import<M: SqlMachine>(
     // read them again. The nodes would then choose different query plans, and return rows in different
     // orders.
     drop_tables(&copy, r"name LIKE 'sqlite\_stat%' ESCAPE '\'")?;
-    let version = version_of::<M>(&copy, |version| can_migrate::<M>(&first, version, log_time))?;
+    let version = version_of::<M>(&copy, &|version| migrated::<M>(&first, version, log_time))?;
     drop_tables(&copy, "name = '_raft_bookmark'")?;
     copy.pragma_update(None, "user_version", version)?;
     // Turns `auto_vacuum` off, because the page checksums rely on a database file that never shrinks.
@@ -88,19 +90,21 @@ fn copy_for_import<M: SqlMachine>(
     Ok((version, log_time, Size::of(&shrink::write_copy(&copy, to)?)?))
 }
 
-/// Returns whether the migrations after `version` succeed on the scratch copy `file`. They are rolled back.
-fn can_migrate<M: SqlMachine>(
+/// Runs the migrations after `version` on the scratch copy `file`, and rolls them back. Returns the resulting
+/// schema, or `None` if a migration fails.
+fn migrated<M: SqlMachine>(
     file: &Path,
     version: u32,
     log_time: Duration,
-) -> Result<bool, SqlError> {
+) -> Result<Option<Outline>, SqlError> {
     let mut writer = Writer::new(Connection::open(Path::new(".").join(file))?, M::add_functions)?;
     writer.set_up()?;
     let clock = Clock::new(log_time, Some(SystemTime::now()));
     let mut later = version + 1..=migrations::latest::<M>();
     match later.try_for_each(|to| migrations::run::<M>(&mut writer, clock, to).map(drop)) {
         Err(error) if error.is_local() => Err(error),
-        result => Ok(result.is_ok()),
+        Err(_) => Ok(None),
+        Ok(()) => Outline::of(&writer.connection).map(Some),
     }
 }
 

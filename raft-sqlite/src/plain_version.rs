@@ -3,12 +3,14 @@
 //! If the version is too high, the cluster skips a migration. If it is too low, a migration runs twice, which
 //! can stop all nodes. So a file is refused if its version remains in doubt.
 
+use std::collections::BTreeSet;
+
 use rusqlite::Connection;
 
 use crate::outline::Outline;
 use crate::{SqlError, SqlMachine, migrations};
 
-/// A version whose required objects and keys the file has.
+/// A version whose required objects the file has, and whose keys it has or does not need.
 struct Fit {
     version: u32,
     /// The details of this version that the file lacks.
@@ -23,13 +25,16 @@ impl Fit {
     }
 }
 
-/// Returns the version of the service whose schema the file has. `can_migrate_from` tells whether the
-/// migrations after a version succeed on the file.
+/// Returns the file's schema after the migrations that follow a version, or `None` if they fail on the file.
+type Migrate<'a> = &'a dyn Fn(u32) -> Result<Option<Outline>, SqlError>;
+
+/// Returns the version of the service whose schema the file has.
 pub(crate) fn version_of<M: SqlMachine>(
     file: &Connection,
-    can_migrate_from: impl Fn(u32) -> Result<bool, SqlError>,
+    migrate: Migrate<'_>,
 ) -> Result<u32, SqlError> {
-    let fits = fits::<M>(&Outline::of(file)?)?;
+    let can_migrate_from = |version| migrate(version).map(|it| it.is_some());
+    let fits = fits::<M>(&Outline::of(file)?, migrate)?;
     let named: i64 = file.pragma_query_value(None, "user_version", |row| row.get(0))?;
     let named = fits.iter().find(|fit| i64::from(fit.version) == named);
     let nearest = fits.iter().map(Fit::distance).min();
@@ -63,23 +68,36 @@ pub(crate) fn version_of<M: SqlMachine>(
 }
 
 /// Returns the versions that fit. Fails if there is none.
-fn fits<M: SqlMachine>(own: &Outline) -> Result<Vec<Fit>, SqlError> {
+fn fits<M: SqlMachine>(own: &Outline, migrate: Migrate<'_>) -> Result<Vec<Fit>, SqlError> {
     let mut fits = Vec::new();
+    let mut without_keys = Vec::new();
+    let mut latest_keys = BTreeSet::new();
     // The version that lacks the fewest required facts, and those facts.
     let mut nearest: Option<(u32, Vec<String>)> = None;
     migrations::try_all::<M>(|version, empty| {
         let wanted = Outline::of(empty)?;
         let missing = Vec::from_iter(wanted.required.difference(&own.required).cloned());
-        if missing.is_empty() {
+        if missing.iter().all(|fact| wanted.keys.contains(fact)) {
             let lacked = Vec::from_iter(wanted.details.difference(&own.details).cloned());
             let required = own.required.difference(&wanted.required).count();
             let details = own.details.difference(&wanted.details).count();
-            fits.push(Fit { version, lacked, further: (required, details) });
-        } else if nearest.as_ref().is_none_or(|(_, other)| missing.len() <= other.len()) {
+            let list = if missing.is_empty() { &mut fits } else { &mut without_keys };
+            list.push(Fit { version, lacked, further: (required, details) });
+        }
+        if nearest.as_ref().is_none_or(|(_, other)| missing.len() <= other.len()) {
             nearest = Some((version, missing));
         }
+        latest_keys = wanted.keys;
         Ok(())
     })?;
+    // A missing key does no harm if a later migration rebuilds or drops its table.
+    if fits.is_empty() {
+        for fit in without_keys {
+            if migrate(fit.version)?.is_some_and(|it| it.keys.is_superset(&latest_keys)) {
+                fits.push(fit);
+            }
+        }
+    }
     match nearest.filter(|_| fits.is_empty()) {
         None => Ok(fits),
         Some((version, missing)) => Err(SqlError::new(format!(

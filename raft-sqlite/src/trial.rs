@@ -51,7 +51,7 @@ pub(crate) fn run<M: SqlMachine>(
     Ok(result?.map_err(|error| format!("{:.FAILURE_CHARACTERS_MAX$}", error.message)))
 }
 
-/// A table whose writes have no known mistake before the migrations.
+/// A table whose writes have no certain mistake before the migrations.
 struct Writable {
     table: String,
     /// The commands may always give values for these columns, so their defaults are not checked.
@@ -64,7 +64,7 @@ fn writable(writer: &Writer) -> Result<Vec<Writable>, SqlError> {
     let if_sound = |table: String| {
         let columns = columns(connection, &table).ok()?;
         let mistakes = in_writes_to(writer, &schema, &table, &columns).ok()?;
-        mistakes.is_empty().then_some(Writable { table, columns })
+        mistakes.iter().all(|it| !it.is_certain).then_some(Writable { table, columns })
     };
     Ok(tables(connection)?.into_iter().filter_map(if_sound).collect())
 }
@@ -74,8 +74,11 @@ fn check_writes(writer: &Writer, before: &[Writable]) -> Result<(), SqlError> {
     let schema = Arc::new(Schema::read(connection)?);
     let remaining = tables(connection)?;
     for Writable { table, columns } in before.iter().filter(|it| remaining.contains(&it.table)) {
-        if let Some(mistake) = in_writes_to(writer, &schema, table, columns)?.first() {
-            return Err(SqlError::new(mistake));
+        for mistake in in_writes_to(writer, &schema, table, columns)? {
+            if mistake.is_certain {
+                return Err(SqlError::new(mistake.text));
+            }
+            tracing::warn!("after this upgrade, {}", mistake.text);
         }
     }
     Ok(())

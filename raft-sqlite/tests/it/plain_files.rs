@@ -184,3 +184,11 @@ fn log_time_continues_through_an_import_and_an_export() {
     create(&file, &format!("{}; CREATE VIEW _raft_log_time AS SELECT 7000000000", MIGRATIONS[0]));
     assert_eq!(round_trip::<Texts>(&file, "SELECT millis / 1000000000 FROM _raft_log_time"), "7");
 }
+
+#[test]
+fn file_may_lack_a_key_that_a_later_migration_adds() {
+    schema!(Shop: "CREATE TABLE prices (item UNIQUE)", "CREATE UNIQUE INDEX once ON prices (item)");
+    let dir = tempfile::tempdir().unwrap();
+    create(&dir.path().join("old.db"), "CREATE TABLE prices (item)");
+    assert_eq!(round_trip::<Shop>(&dir.path().join("old.db"), "PRAGMA user_version"), "1");
+}
