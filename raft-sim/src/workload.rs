@@ -302,12 +302,15 @@ pub type OperationOf<M> = Operation<<M as StateMachine>::Command, <M as StateMac
 
 type Draw<M> = dyn Fn(&mut Random) -> OperationOf<M> + Send + Sync;
 
+type QueryFilter<M> = fn(&<M as StateMachine>::Query) -> bool;
+
 /// The workload for any state machine: a function draws commands and queries, and the answers are
 /// checked against a single copy of the machine. [`MachineModel`] lists the conditions that the
 /// machine must meet.
 pub struct Requests<M: StateMachine> {
     draw: Box<Draw<M>>,
-    may_subscribe: fn(&M::Query) -> bool,
+    /// `None` if the user has not said which queries are meant for subscriptions.
+    may_subscribe: Option<QueryFilter<M>>,
     readable: Box<dyn Fn(MachineModel<M>) -> MachineModel<M> + Send + Sync>,
 }
 
@@ -324,7 +327,7 @@ impl<M: StateMachine> Requests<M> {
     {
         Requests {
             draw: Box::new(draw),
-            may_subscribe: |_| true,
+            may_subscribe: None,
             readable: Box::new(MachineModel::readable),
         }
     }
@@ -342,9 +345,12 @@ impl<M: StateMachine> Requests<M> {
 
     /// Lets the simulator subscribe only to the queries that `may_subscribe` accepts, instead of to all. Exclude
     /// a query whose `is_ready` deliberately ignores some changes of the answer, such as a cursor that moves.
+    ///
+    /// Without this call, a query that is not ready in the initial state may be meant only for `query_when_ready`.
+    /// If such a query hides a changed answer, the run only counts that. With this call, the run fails.
     #[must_use]
     pub fn subscribe_if(self, may_subscribe: fn(&M::Query) -> bool) -> Requests<M> {
-        Requests { may_subscribe, ..self }
+        Requests { may_subscribe: Some(may_subscribe), ..self }
     }
 }
 
@@ -361,7 +367,9 @@ impl<M: StateMachine> Workload for Requests<M> {
     fn subscription(&self, random: &mut Random) -> Option<M::Query> {
         const DRAWS_MAX: usize = 20;
         (0..DRAWS_MAX).find_map(|_| match (self.draw)(random) {
-            Operation::Query(query) => Some(query).filter(self.may_subscribe),
+            Operation::Query(query) => {
+                Some(query).filter(|it| self.may_subscribe.is_none_or(|accepts| accepts(it)))
+            }
             Operation::Command(_) => None,
         })
     }

@@ -1,12 +1,13 @@
 //! A workload and its sessions as trait objects, so that the phases and checks of a run are compiled only once.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::BoxFuture;
 use raft_rsm::ClientOptions;
 
-use super::{Factory, Session, Shared, Workload};
+use super::{Factory, Requests, Session, Shared, Workload};
 use crate::checkers::linearizability::{STEPS_MAX, Verdict, check_with};
 use crate::cluster::{AnyCluster, Cluster};
 use crate::event::Digest;
@@ -53,6 +54,9 @@ pub(crate) trait AnyWorkload: Send + Sync {
     /// Like [`Workload::subscription`], but serializes the query.
     fn subscription(&self, random: &mut Random) -> Option<Vec<u8>>;
 
+    /// Returns whether the user has said which queries are meant for subscriptions.
+    fn names_subscriptions(&self) -> bool;
+
     /// See [`Workload::judge`].
     fn judge(&self, cluster: &AnyCluster) -> Result<(), String>;
 
@@ -94,6 +98,11 @@ impl<W: Workload> AnyWorkload for Modelled<W> {
 
     fn subscription(&self, random: &mut Random) -> Option<Vec<u8>> {
         postcard::to_allocvec(&self.workload.subscription(random)?).ok()
+    }
+
+    fn names_subscriptions(&self) -> bool {
+        let workload: &dyn Any = &self.workload;
+        workload.downcast_ref::<Requests<W::Machine>>().is_none_or(|it| it.may_subscribe.is_some())
     }
 
     fn judge(&self, cluster: &AnyCluster) -> Result<(), String> {

@@ -9,7 +9,7 @@
 
 mod wakeups;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -36,6 +36,9 @@ pub(crate) const SUBSCRIPTIONS: &str = "subscriptions";
 /// subscriber on a removed node first needs a request timeout to notice that it must move.
 const FINAL_WITHIN: Duration = Duration::from_secs(40);
 
+/// The name under which a hidden answer is counted, if it is no certain violation.
+const MAY_MISS: &str = "subscribers that can miss an answer";
+
 const MS: Duration = Duration::from_millis(1);
 
 /// The subscribers of a run. All clones refer to the same ones.
@@ -43,6 +46,8 @@ const MS: Duration = Duration::from_millis(1);
 pub(crate) struct Subscribers {
     cluster: AnyCluster,
     records: Arc<Mutex<Records>>,
+    /// Whether the user has said that the queries are meant for subscriptions.
+    are_named: bool,
 }
 
 #[derive(Default)]
@@ -78,7 +83,11 @@ impl Subscribers {
         plan: &Plan,
         workload: &dyn AnyWorkload,
     ) -> Subscribers {
-        let all = Subscribers { cluster: cluster.clone(), records: Arc::default() };
+        let all = Subscribers {
+            cluster: cluster.clone(),
+            records: Arc::default(),
+            are_named: workload.names_subscriptions(),
+        };
         let mut random = Random::new(plan.seed).fork("subscribers");
         for _ in 0..*random.choose(&[0, 0, 0, 1, 2, 3]) {
             let Some(query) = workload.subscription(&mut random) else { continue };
@@ -174,11 +183,13 @@ impl Subscribers {
         let ends_at = self.cluster.now() + FINAL_WITHIN;
         let count = self.records().subscribers.len();
         for number in 0..count {
-            while !self.is_up_to_date(number) {
+            while !self.is_up_to_date(number, true) {
                 if self.cluster.now() >= ends_at {
                     let what =
                         format!("lacks the final answer, although all faults have ended ({RULE})");
-                    self.report(number, &what);
+                    if !self.is_excused(number) {
+                        self.report(number, &what);
+                    }
                     break;
                 }
                 self.cluster.sleep(MS * 100).await;
@@ -190,7 +201,19 @@ impl Subscribers {
         }
     }
 
-    fn is_up_to_date(&self, number: usize) -> bool {
+    /// Returns whether `is_ready` must notice each change of the answer. A query that waits in the initial state
+    /// may be meant only for `query_when_ready`, and may then ignore a part of its answer, such as a cursor.
+    fn must_wake(&self, query: &[u8], initial: &dyn AnyMachine) -> bool {
+        self.are_named || initial.has_answer(query, LogIndex::ZERO) == Some(true)
+    }
+
+    /// Returns whether the subscriber lacks only an answer that its query may hide.
+    fn is_excused(&self, number: usize) -> bool {
+        let query = self.records().subscribers[number].query.clone();
+        self.is_up_to_date(number, self.must_wake(&query, &*self.cluster.program().machine()))
+    }
+
+    fn is_up_to_date(&self, number: usize, must_wake: bool) -> bool {
         let (Some(query), last) = self.progress(number) else { return true };
         let Some(leader) = self.cluster.leader().and_then(|id| self.cluster.status(id)) else {
             return false;
@@ -198,7 +221,7 @@ impl Subscribers {
         let is_final = |machine: &dyn AnyMachine| {
             let is_ready = |since| machine.has_answer(&query, since) == Some(true);
             let Some((index, answer)) = last else { return !is_ready(LogIndex::ZERO) };
-            let has_answer = is_ready(LogIndex::ZERO) || is_ready(index);
+            let has_answer = is_ready(index) || (must_wake && is_ready(LogIndex::ZERO));
             !has_answer || machine.gives(leader.version, &query, answer)
         };
         self.cluster.inspect(leader.id, is_final) == Some(true)
@@ -207,7 +230,7 @@ impl Subscribers {
     /// Applies the log to `copy`, which is in its initial state, and compares all items with its answers.
     /// Also checks after each entry that a subscriber with an outdated answer would be woken.
     pub(crate) fn check(&self, copy: &mut dyn AnyMachine) -> Result<(), String> {
-        let records = self.records();
+        let records = &mut *self.records();
         records.problem.clone().map_or(Ok(()), Err)?;
         let mut items = Vec::new();
         for (number, Record { query, items: own, .. }) in records.subscribers.iter().enumerate() {
@@ -216,6 +239,9 @@ impl Subscribers {
         items.sort_by_key(|(index, ..)| *index);
         let mut wakeups =
             Vec::from_iter(records.subscribers.iter().map(|it| Wakeups::new(&it.query, copy)));
+        let must_wake =
+            Vec::from_iter(records.subscribers.iter().map(|it| self.must_wake(&it.query, copy)));
+        let mut unwoken = BTreeSet::new();
         let mut log = self.cluster.log().into_iter().peekable();
         let mut in_force = 1;
         let mut apply_up_to = |copy: &mut dyn AnyMachine, index| -> Result<u32, String> {
@@ -225,8 +251,11 @@ impl Subscribers {
                     copy.apply_in(version, &told.context, command);
                 }
                 for (number, wakeups) in wakeups.iter_mut().enumerate() {
-                    let checked = wakeups.check(copy, told.context.index);
-                    checked.map_err(|problem| format!("subscriber {number} {problem}"))?;
+                    let Err(problem) = wakeups.check(copy, told.context.index) else { continue };
+                    if must_wake[number] {
+                        return Err(format!("subscriber {number} {problem}"));
+                    }
+                    unwoken.insert(number);
                 }
             }
             Ok(in_force)
@@ -239,6 +268,9 @@ impl Subscribers {
         }
         if !records.subscribers.is_empty() {
             apply_up_to(copy, LogIndex(u64::MAX))?;
+        }
+        if !unwoken.is_empty() {
+            records.counts.insert(MAY_MISS.to_owned(), unwoken.len() as u64);
         }
         Ok(())
     }
@@ -290,7 +322,8 @@ mod tests {
             let write = Write { register: 1, version: 0, value: vec![7] };
             cluster.propose(NodeId(1), write).await.unwrap();
             let written = cluster.told().pop().unwrap().context.index;
-            let all = Subscribers { cluster: cluster.any, records: Arc::default() };
+            let all =
+                Subscribers { cluster: cluster.any, records: Arc::default(), are_named: true };
             let task = AbortHandle::new_pair().0;
             all.records().subscribers.push(Record { query: vec![1], items: Vec::new(), task });
             let mut previous = None;

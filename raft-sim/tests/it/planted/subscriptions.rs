@@ -49,6 +49,13 @@ impl StateMachine for Counter {
 }
 
 fn first_failure(is_ready: IsReady) -> Option<String> {
+    first_failure_with(is_ready, |workload| workload.subscribe_if(|()| true))
+}
+
+fn first_failure_with(
+    is_ready: IsReady,
+    change: fn(Requests<Counter>) -> Requests<Counter>,
+) -> Option<String> {
     (0..6).find_map(|seed| {
         let workload = Requests::new(|random| match random.chance(0.7) {
             true => Operation::Command(random.next()),
@@ -56,7 +63,7 @@ fn first_failure(is_ready: IsReady) -> Option<String> {
         });
         let simulation = Simulation::new(seed).nodes(1).operations(30).duration(SECOND);
         let machine = move || Counter { state: (0, 0), is_ready };
-        simulation.machine(machine).workload(workload).run().err().map(|it| it.to_string())
+        simulation.machine(machine).workload(change(workload)).run().err().map(|it| it.to_string())
     })
 }
 
@@ -75,4 +82,16 @@ fn machine_that_hides_a_changed_answer_is_reported() {
 fn machine_may_withhold_an_answer_from_all_subscribers() {
     assert_eq!(first_failure(|count, _, _| count < 2), None);
     assert_eq!(first_failure(|count, at, since| count % 3 == 1 && at > since), None);
+}
+
+#[test]
+fn waiting_query_may_ignore_changes_unless_it_is_named() {
+    let waits_for_first: IsReady = |count, _, since| count > 0 && since == 0;
+    assert_eq!(first_failure_with(waits_for_first, |workload| workload), None);
+    assert!(first_failure(waits_for_first).is_some());
+}
+
+#[test]
+fn query_that_never_waits_must_wake_its_subscribers() {
+    assert!(first_failure_with(|_, _, since| since == 0, |workload| workload).is_some());
 }
