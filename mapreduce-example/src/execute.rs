@@ -99,15 +99,15 @@ impl DataExecutor {
         let catalogues = &*self.catalogues;
         let text = TextOptions::of(&spec.arguments).map_err(TaskError::Failed)?;
         let task = Task { work, stores: &stores, layout, limits, text, catalogues, stop: &**stop };
-        match id.task {
+        let result = match id.task {
             TaskId::Map(number) => job.map_task(&task, number),
             TaskId::Reduce(number) => job.reduce_task(&task, number),
-            TaskId::Publish => {
-                publish(&task.layout, inputs, || task.check_stop())?;
+            TaskId::Publish => publish(&task.layout, inputs, || task.check_stop()).map(|()| {
                 unmark(&stores, spec);
-                Ok(Counts::default())
-            }
-        }
+                Counts::default()
+            }),
+        };
+        result.map_err(|error| self.shares.explain(&stores, spec, error))
     }
 }
 

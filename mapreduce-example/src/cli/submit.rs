@@ -225,7 +225,7 @@ fn marked(mut spec: JobSpec) -> JobSpec {
     spec
 }
 
-/// Warns if the results of a successful job are not here. A worker of an earlier release makes no check.
+/// Warns if the results of a successful job are not here.
 fn check_results(spec: &JobSpec) {
     let stores = Stores::new();
     data::unmark(&stores, spec);

@@ -188,7 +188,9 @@ fn legacy(head: &[u8], is_whole: bool) -> Result<Guess<Option<&'static Encoding>
         encoding.decode_without_bom_handling(word).0
             != WINDOWS_1252.decode_without_bom_handling(word).0
     };
-    if evidence(words.iter().filter(differs)) >= EVIDENCE_BYTES_MIN {
+    // One or two different letters fit many encodings, however many words have them.
+    let is_varied = BTreeSet::from_iter(head.utf8_chunks().flat_map(|it| it.invalid())).len() > 2;
+    if is_varied && evidence(words.iter().filter(differs)) >= EVIDENCE_BYTES_MIN {
         return Err(refusal(encoding.name()));
     }
     // `EncodingDetector` does not know the encodings of DOS and old Macs.
@@ -266,6 +268,16 @@ mod tests {
             let guess = encoding(text, true).unwrap_or_else(|error| panic!("{text:?}: {error}"));
             assert!(guess.value.is_none_or(|it| it == WINDOWS_1252), "{text:?}");
             assert!(guess.doubt.is_some_and(|doubt| doubt.contains("--encoding")), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn two_different_letters_are_no_reason_for_a_refusal() {
+        let units = "mm cm dm km ft yd in mi nm um hm Nm Sm".split(' ');
+        let volumes = String::from_iter(units.map(|unit| format!("5 {unit}³\n")));
+        let names = "Michał Paweł Rafał Wisła mały biały miły stały głos płot słowo łapa złoto\n";
+        for text in [WINDOWS_1252.encode(&volumes).0, WINDOWS_1250.encode(names).0] {
+            assert!(encoding(&text, true).is_ok(), "{text:?}");
         }
     }
 

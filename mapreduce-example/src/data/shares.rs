@@ -4,13 +4,16 @@
 //! results there, where the user would not find them. So `submit` leaves a *marker*, the empty file `.mapreduce-JOB`,
 //! and each worker looks for it before its first task of the job.
 //!
+//! A missing marker causes only a warning, because the workers may share a folder that `submit` does not see. If
+//! they do not, a task soon misses the files of another worker, and its error then names the folder.
+//!
 //! The marker lies in the output folder, or in the nearest existing folder above it. `submit` creates no folder
 //! for it, because workers that run as another user could not write into that folder.
 //!
 //! The first bits of the job's token say that the job has a marker. A new field would change the format of the
 //! coordinator's commands.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
@@ -25,8 +28,8 @@ const MARKER_PREFIX: &str = ".mapreduce-";
 const MARKED: u128 = 0x7368_6172_6564;
 const RANDOM_BITS: u32 = 80;
 
-/// The number of jobs for which a worker remembers that the check has passed.
-const PASSED_MAX: usize = 1_000;
+/// The number of jobs for which a worker remembers the result of the check.
+const CHECKED_MAX: usize = 1_000;
 
 const ADVICE: &str = "all workers need the same files under the same paths: mount a shared folder there, or use a bucket";
 
@@ -87,57 +90,68 @@ pub(crate) fn with_advice(error: &DataError) -> TaskError {
 /// The check of one worker.
 #[derive(Debug, Default)]
 pub(crate) struct ShareCheck {
-    /// The tokens of the latest jobs that have passed the check.
-    passed: Mutex<VecDeque<u128>>,
+    /// The tokens of the latest jobs, each with whether this worker shares its output folder with `submit`.
+    checked: Mutex<VecDeque<(u128, bool)>>,
 }
 
 impl ShareCheck {
-    /// Fails if the job has a marker, and this worker does not see the marker or a folder with inputs.
+    /// Warns once if this worker does not see the marker of a job. Fails if it also lacks the input of `task`.
     pub(crate) fn check(
         &self,
         stores: &Stores,
         spec: &JobSpec,
         task: TaskId,
     ) -> Result<(), TaskError> {
-        let passed = || self.passed.lock().unwrap_or_else(PoisonError::into_inner);
-        if !is_marked(spec) || passed().contains(&spec.token) {
+        if !is_marked(spec) || self.is_shared(spec).is_some() {
             return Ok(());
         }
-        let mut missing = Vec::new();
         // The publication removes the marker, but may be repeated afterwards.
-        if find_marker(stores, spec).is_none() && !Layout::new(stores, spec)?.is_published()? {
-            missing.push(format!("the output folder {}", stores.locate(&spec.output)?.name()));
+        let is_shared =
+            find_marker(stores, spec).is_some() || Layout::new(stores, spec)?.is_published()?;
+        if !is_shared {
+            let folder = output_folder(stores, spec);
+            if let Some(input) = missing_input(stores, spec, task) {
+                let both = format!("{folder} and the input {}", input.display());
+                return Err(TaskError::Failed(not_shared(&both)));
+            }
+            tracing::warn!("{}", not_shared(&folder));
         }
-        let inputs = missing_inputs(stores, unread_splits(spec, task));
-        missing.extend(inputs.map(|file| format!("the input {}", file.display())));
-        if !missing.is_empty() {
-            let missing = missing.join(" and ");
-            return Err(TaskError::Failed(format!(
-                "this worker does not share {missing} with `submit`, unless files were deleted since; {ADVICE}"
-            )));
-        }
-        let mut passed = passed();
-        passed.truncate(PASSED_MAX - 1);
-        passed.push_front(spec.token);
+        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        checked.truncate(CHECKED_MAX - 1);
+        checked.push_front((spec.token, is_shared));
         Ok(())
     }
-}
 
-/// Returns the splits from that of `task` on. An earlier input may be deleted, because its task has read it.
-fn unread_splits(spec: &JobSpec, task: TaskId) -> &[Split] {
-    match task {
-        TaskId::Map(number) => spec.inputs.get(number as usize..).unwrap_or_default(),
-        TaskId::Reduce(_) | TaskId::Publish => &[],
+    /// Adds the probable cause to the error of a task, if this worker has not seen the job's marker.
+    pub(crate) fn explain(&self, stores: &Stores, spec: &JobSpec, error: TaskError) -> TaskError {
+        if error == TaskError::Stopped || self.is_shared(spec) != Some(false) {
+            return error;
+        }
+        TaskError::Failed(format!("{error}; {}", not_shared(&output_folder(stores, spec))))
+    }
+
+    fn is_shared(&self, spec: &JobSpec) -> Option<bool> {
+        let checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        checked.iter().find(|(token, _)| *token == spec.token).map(|(_, is_shared)| *is_shared)
     }
 }
 
-/// Looks for one file in each folder, and returns the first few that do not exist.
-fn missing_inputs(stores: &Stores, splits: &[Split]) -> impl Iterator<Item = PathBuf> {
-    const SHOWN_MAX: usize = 3;
-    let mut folders = BTreeSet::new();
-    let files = splits.iter().flat_map(Split::files).filter_map(|url| local_path(stores, url));
-    let firsts = files.filter(move |file| folders.insert(file.parent().map(Path::to_owned)));
-    firsts.filter(|file| matches!(file.try_exists(), Ok(false))).take(SHOWN_MAX)
+fn output_folder(stores: &Stores, spec: &JobSpec) -> String {
+    let name = stores.locate(&spec.output).map_or_else(|_| spec.output.clone(), |it| it.name());
+    format!("the output folder {name}")
+}
+
+fn not_shared(what: &str) -> String {
+    format!(
+        "this worker does not share {what} with `submit`, unless files were deleted since; {ADVICE}"
+    )
+}
+
+fn missing_input(stores: &Stores, spec: &JobSpec, task: TaskId) -> Option<PathBuf> {
+    let TaskId::Map(number) = task else { return None };
+    let urls = spec.inputs.get(number as usize).into_iter().flat_map(Split::files);
+    urls.filter_map(|url| local_path(stores, url))
+        .find(|file| matches!(file.try_exists(), Ok(false)))
 }
 
 #[cfg(test)]
@@ -169,6 +183,20 @@ mod tests {
         let own = own.path().display();
         let named = format!("the output folder {own}/results/today and the input {own}/text ");
         assert!(error.contains(&named), "{error}");
+    }
+
+    #[test]
+    #[cfg_attr(windows, ignore = "it writes a path as a URL")]
+    fn worker_with_its_own_output_folder_names_it_after_a_loss() {
+        let [shared, own] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        fs::write(own.path().join("text"), "a").unwrap();
+        let [unshared, usual] = jobs(shared.path(), own.path()).map(|spec| {
+            let shares = ShareCheck::default();
+            shares.check(&Stores::new(), &spec, TaskId::Map(0)).unwrap();
+            shares.explain(&Stores::new(), &spec, TaskError::LostMap(0))
+        });
+        assert!(unshared.to_string().contains("does not share the output folder"), "{unshared}");
+        assert_eq!(usual, TaskError::LostMap(0));
     }
 
     #[test]

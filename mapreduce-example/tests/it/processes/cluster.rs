@@ -341,3 +341,15 @@ fn job_fails_and_names_a_folder_that_its_worker_lacks() {
     }
     assert!(!folder.dir.path().exists(), "the worker has written nothing");
 }
+
+#[test]
+fn job_succeeds_in_an_output_folder_that_only_workers_see() {
+    let cluster = Cluster::start();
+    let folder = Folder::of_the_book(2, 1);
+    std::fs::create_dir_all(folder.output()).unwrap();
+    let job = job_of(&cluster.submit(&folder, &["--json", "--failures", "1"]).ok());
+    std::fs::rename(folder.output(), folder.dir.path().join("of-submit")).unwrap();
+    let _worker = cluster.worker("1");
+    cluster.end_of(&job);
+    folder.assert_is_done("word-count", &[]);
+}
