@@ -68,7 +68,7 @@ struct LockArgs {
     /// The lease time: the lock passes on if its holder has not renewed the lease for this long
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = ttl)]
     ttl: Duration,
-    /// How long to wait for the lock; 0s takes the lock only if it is free
+    /// How long to wait for other holders; 0s takes the lock only if it is free
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     wait: Duration,
     /// Give up after this time without an answer of the store [default: 30s, or --wait if that is
@@ -83,7 +83,8 @@ impl LockArgs {
     }
 
     fn connect(&self) -> Result<FencedLock, Failure> {
-        locks(self.cluster.clone(), self.timeout())
+        let locks = locks(self.cluster.clone(), self.timeout())?;
+        Ok(locks.allowing(self.timeout.unwrap_or_default()))
     }
 }
 

@@ -42,7 +42,7 @@ pub struct Options {
     pub name: String,
     /// The lease time of the lock.
     pub ttl: Duration,
-    /// How long to wait for the lock. If this is zero, the client gets the lock only if no other
+    /// How long to wait for other holders. If this is zero, the client gets the lock only if no other
     /// client holds it or waits for it.
     pub wait: Duration,
     /// How long the command is allowed to keep running after it was told to end. After this time, it is

@@ -7,6 +7,28 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use raft_rsm::Runtime;
 
+/// How long the store may take to grant a free lock, even if the caller's wait is shorter.
+/// This leaves time to try other nodes and to elect a leader.
+pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(4);
+
+/// How often a prolonged wait checks whether it can end.
+const CHECK_EACH: Duration = Duration::from_millis(10);
+
+/// Completes when a client should stop waiting for a lock. That is after `wait` if the client has seen
+/// another holder. Otherwise the lock may be free, so the wait goes on until `answer_within` has passed too.
+pub(crate) async fn end_of_wait(
+    runtime: &dyn Runtime,
+    wait: Duration,
+    answer_within: Duration,
+    has_seen_others: impl Fn() -> bool,
+) {
+    let begun = runtime.now();
+    runtime.sleep(wait).await;
+    while !has_seen_others() && runtime.now().saturating_sub(begun) < answer_within {
+        runtime.sleep(CHECK_EACH).await;
+    }
+}
+
 /// Returns the result of `work`, or `None` if `timeout` passes first. `work` is then dropped.
 pub(crate) async fn within<T>(
     runtime: &dyn Runtime,

@@ -82,6 +82,16 @@ fn run_exits_124_when_wait_is_over() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
+fn run_with_short_wait_takes_only_a_free_lock() {
+    let nodes = Nodes::start();
+    let short = ["--wait", "1ms", "--timeout", "1m"];
+    assert_eq!(nodes.run(&short, "exit 7").code, Some(7));
+    let _holder = nodes.hold("1m");
+    assert_eq!(with_answer(|| nodes.run(&short, "exit 7")).code, Some(124));
+}
+
+#[test]
 fn error_shows_name_of_lock_as_typed() {
     let nodes = Nodes::start();
     let name = r"jobs\ताला-कुंजी";

@@ -1,5 +1,7 @@
 //! Tests of both locks on a store whose answers take longer than a client waits at first.
 
+use std::time::Duration;
+
 use kv_example::clerk::Clerk;
 use kv_example::connect::within;
 use kv_example::store::{Answer, Query};
@@ -11,8 +13,12 @@ use super::harness::{Harness, MS, SECOND, TestClient, play, play_with};
 
 /// Slows the network down to a round trip of 2.4 s, and returns two clients with the options of the program.
 async fn slow_clients(harness: &Harness) -> [TestClient; 2] {
+    clients_with_delay(harness, 1200 * MS).await
+}
+
+async fn clients_with_delay(harness: &Harness, one_way: Duration) -> [TestClient; 2] {
     harness.cluster.wait_for_leader().await;
-    let passage = Passage::through(Delay::Uniform(1200 * MS..1201 * MS));
+    let passage = Passage::through(Delay::Uniform(one_way..one_way + MS));
     let conditions =
         Conditions { requests: passage.clone(), responses: passage, ..Conditions::reliable() };
     harness.cluster.network().set_conditions(conditions);
@@ -34,6 +40,42 @@ fn fenced_lock_on_slow_store_is_held_with_one_lease() {
         let waited = second.fenced().acquire("l", 10 * SECOND, 60 * SECOND).await;
         assert!(matches!(waited, Err(fenced::AcquireError::TimedOut)), "{waited:?}");
         assert!(guard.is_held());
+    });
+}
+
+#[test]
+fn short_wait_gets_a_free_lock_and_reports_a_held_one() {
+    for (wait, one_way) in [(Duration::ZERO, MS), (MS, 20 * MS), (500 * MS, 200 * MS)] {
+        play(3, |harness| async move {
+            let [first, second] = clients_with_delay(&harness, one_way).await;
+            let _guard = first.fenced().acquire("f", 10 * SECOND, wait).await.unwrap();
+            let waited = second.fenced().acquire("f", 10 * SECOND, wait).await;
+            assert!(matches!(waited, Err(fenced::AcquireError::TimedOut)), "{waited:?}");
+
+            first.versioned().acquire(wait).await.unwrap();
+            let waited = second.versioned().acquire(wait).await;
+            assert!(matches!(waited, Err(versioned::AcquireError::Taken)), "{waited:?}");
+        });
+    }
+}
+
+#[test]
+fn short_wait_is_not_prolonged_for_a_held_lock() {
+    play(1, |harness| async move {
+        let [first, second] = clients_with_delay(&harness, 20 * MS).await;
+        let guard = first.fenced().acquire("f", 10 * SECOND, MS).await.unwrap();
+        let mut lock = first.versioned();
+        lock.acquire(MS).await.unwrap();
+        let wait = async {
+            second.fenced().acquire("f", 10 * SECOND, MS).await.unwrap_err();
+            second.versioned().acquire(MS).await.unwrap_err();
+        };
+        let release = async {
+            harness.sleep(SECOND).await;
+            guard.release().await.unwrap();
+            lock.release().await.unwrap();
+        };
+        futures::future::join(wait, release).await;
     });
 }
 
