@@ -333,6 +333,8 @@ pub use start::auto::Automatic;
 #[doc(hidden)]
 pub use start::own_storage::OwnStart;
 #[doc(hidden)]
+pub use transport::TransportFactory as Ports;
+#[doc(hidden)]
 pub use trouble::Trouble;
 #[doc(hidden)]
 pub use versions::Rules;
