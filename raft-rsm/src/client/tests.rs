@@ -103,7 +103,7 @@ impl Connector for Moved {
 }
 
 fn status() -> Status {
-    let member = raft_core::Member::new(LEADER, "host:9");
+    let member = Member::new(LEADER, "host:9");
     let restored = raft_core::Restored::first_start(Configuration::of_members([member], [], []));
     let node = raft_core::Node::new(raft_core::Options::new(NodeId(1)), restored);
     crate::replica::raft::first_status(&node.unwrap(), None, 0, &crate::Options::new(NodeId(1)))
@@ -259,7 +259,7 @@ impl Connector for ComesAndGoes {
         if self.is_silent {
             return Err(CallError::MaybeSent { to, reason: "no answer".to_owned() });
         }
-        let members = members.into_iter().map(|id| raft_core::Member::new(id, "host:1"));
+        let members = members.into_iter().map(|id| Member::new(id, "host:1"));
         let configuration = Configuration::of_members(members, [], []);
         Ok(protocol::encode_response(Ok(&Status { configuration, ..status() })))
     }
