@@ -165,15 +165,20 @@ fn inspect_set(
         let rows = Vec::from_iter(checks.iter().map(row));
         print_groups(&output::table(["group", "check", "checked"], &rows), machines.is_some())?;
     }
-    if may_lack_groups {
-        return Err(Failure::environment(format!(
-            "the backup in {} is not complete, so it may lack groups; run its command again, or restore a part by naming the groups instead of --all",
-            args.data.display()
-        )));
-    }
-    let Some((id, damage)) = damaged.first_key_value() else { return outcome_of_groups(&checks) };
+    let incomplete = may_lack_groups.then(|| format!(
+        "the backup in {} is not complete, so it may lack groups; run its command again, or restore a part by naming the groups instead of --all",
+        args.data.display()
+    ));
     let count = counted(damaged.len(), "damaged backup");
-    Err(Failure::environment(format!("found {count}; group {id}: {damage}")))
+    let outcome = match damaged.first_key_value() {
+        Some((id, damage)) => {
+            Err(Failure::environment(format!("found {count}; group {id}: {damage}")))
+        }
+        None => outcome_of_groups(&checks),
+    };
+    let Some(incomplete) = incomplete else { return outcome };
+    outcome.inspect_err(|_| tell(&format!("warning: {incomplete}")))?;
+    Err(Failure::environment(incomplete))
 }
 
 pub(super) fn print_groups(table: &str, is_trial: bool) -> Result<(), Failure> {
