@@ -83,8 +83,7 @@ impl LockArgs {
     }
 
     fn connect(&self) -> Result<FencedLock, Failure> {
-        let locks = locks(self.cluster.clone(), self.timeout())?;
-        Ok(locks.allowing(self.timeout.unwrap_or_default()))
+        locks(self.cluster.clone(), self.timeout())
     }
 }
 

@@ -36,7 +36,7 @@ use self::lease::KeptLease;
 pub(crate) use self::lease::Loss;
 use self::queue::{Entered, Queue, View};
 use crate::fence::Token;
-use crate::time::{ANSWER_WITHIN, end_of_wait, until, within};
+use crate::time::{end_of_wait, until, within};
 
 /// The shortest lease time. With a shorter one, the lease could expire before a renewal arrives.
 pub const TTL_MIN: Duration = Duration::from_millis(100);
@@ -59,8 +59,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct FencedLock {
     clerk: Clerk,
     runtime: Arc<dyn Runtime>,
-    /// How long the store may take to grant a free lock, even if the wait is shorter.
-    answer_within: Duration,
 }
 
 /// Why the lock was not acquired. The client definitely does not hold the lock. If the client could
@@ -104,19 +102,12 @@ impl FencedLock {
     /// leave an unused lease in the store, until that lease expires.
     #[must_use]
     pub fn new(clerk: Clerk, runtime: Arc<dyn Runtime>) -> FencedLock {
-        FencedLock { clerk, runtime, answer_within: ANSWER_WITHIN }
+        FencedLock { clerk, runtime }
     }
 
-    /// Gives a slow store at least `time` to grant a free lock.
-    pub(crate) fn allowing(self, time: Duration) -> FencedLock {
-        FencedLock { answer_within: self.answer_within.max(time), ..self }
-    }
-
-    /// Queues for the lock `name`, waits for other clients for at most `timeout`, and returns a guard
-    /// that holds the lock.
-    ///
-    /// Even a `timeout` of zero gets a free lock. Unless the store shows another holder, a `timeout`
-    /// below 4 s counts as 4 s. For a strict limit, drop the future.
+    /// Queues for the lock `name`, waits for at most `timeout`, and returns a guard that holds the
+    /// lock. The time includes the round trips to the store, so a very short one misses even a free lock.
+    /// To take a lock only if it is free, use [`FencedLock::try_acquire`].
     ///
     /// The lock passes to the next client when the guard is released or dropped. It also passes on
     /// when the lease was not renewed for `ttl`, because the holder died, is paused, or cannot
@@ -130,11 +121,21 @@ impl FencedLock {
         ttl: Duration,
         timeout: Duration,
     ) -> Result<Guard, AcquireError> {
+        self.acquire_with_floor(name, ttl, timeout, Duration::ZERO).await
+    }
+
+    /// Like [`FencedLock::acquire`], but waits for at least `floor` unless the store shows another holder.
+    pub(crate) async fn acquire_with_floor(
+        &self,
+        name: &str,
+        ttl: Duration,
+        timeout: Duration,
+        floor: Duration,
+    ) -> Result<Guard, AcquireError> {
         check(name, ttl)?;
         let queue = Queue::new(self.clerk.clone(), name);
         let mut place = None;
-        let end =
-            end_of_wait(&*self.runtime, timeout, self.answer_within, || queue.has_seen_others());
+        let end = end_of_wait(&*self.runtime, timeout, floor, || queue.has_seen_others());
         let waited = until(end, self.wait_for_turn(&queue, ttl, &mut place)).await;
         let in_vain = match queue.has_seen_others() {
             true => AcquireError::TimedOut,

@@ -12,6 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 
 use crate::fence::{FencedFile, LINE_BYTES_MAX};
 use crate::fenced::FencedLock;
+use crate::time::ANSWER_WITHIN;
 
 /// Acquires the lock, prints `held TOKEN`, and appends each line of stdin to `file`, using the lock's
 /// fencing token. After each line it prints `written` or `refused: ...`. It releases the lock when stdin
@@ -26,7 +27,10 @@ pub async fn run(
     wait: Duration,
     file: &FencedFile,
 ) -> Result<(), Failure> {
-    let guard = locks.acquire(name, ttl, wait).await.map_err(Failure::environment)?;
+    let guard = locks
+        .acquire_with_floor(name, ttl, wait, ANSWER_WITHIN)
+        .await
+        .map_err(Failure::environment)?;
     say(&format!("held {}", guard.token()));
     let mut stdin = BufReader::new(tokio::io::stdin());
     // Whether the loop is discarding the rest of a line that was refused as too long.

@@ -18,6 +18,7 @@ use self::child::{Child, Signal, Signals};
 use crate::cli::TIMEOUT;
 use crate::fence::Token;
 use crate::fenced::{AcquireError, FencedLock, Guard};
+use crate::time::ANSWER_WITHIN;
 
 /// The environment variable that gives the command the lock's name.
 pub const NAME_VARIABLE: &str = "LOCK_NAME";
@@ -130,7 +131,7 @@ async fn acquire(
             let guard = locks.try_acquire(name, *ttl, timeout.saturating_mul(REQUESTS)).await?;
             guard.ok_or(AcquireError::TimedOut)
         }
-        false => locks.acquire(name, *ttl, *wait).await,
+        false => locks.acquire_with_floor(name, *ttl, *wait, ANSWER_WITHIN).await,
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use raft_rsm::Runtime;
 
-/// How long the store may take to grant a free lock, even if the caller's wait is shorter.
+/// How long `run` and `hold` let the store take to grant a free lock, even if `--wait` is shorter.
 /// This leaves time to try other nodes and to elect a leader.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 
@@ -49,5 +49,25 @@ pub(crate) async fn until<T>(
     match select(pin!(work), pin!(end)).await {
         Either::Left((done, _)) => Some(done),
         Either::Right(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rsm::runtime::ThreadRuntime;
+
+    use super::*;
+
+    #[test]
+    fn wait_is_prolonged_only_until_a_holder_is_seen() {
+        let checks = std::cell::Cell::new(0);
+        let has_seen_others = || {
+            checks.set(checks.get() + 1);
+            checks.get() >= 3
+        };
+        let runtime = ThreadRuntime::new();
+        let end = end_of_wait(&runtime, Duration::ZERO, test_support::TIME_LIMIT, has_seen_others);
+        futures::executor::block_on(end);
+        assert_eq!(checks.get(), 3);
     }
 }

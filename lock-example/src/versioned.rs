@@ -11,7 +11,6 @@
 //! not have this problem.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +18,7 @@ use kv_example::clerk::{Clerk, PutError};
 use kv_example::store::Version;
 use raft_rsm::{ClientError, Runtime};
 
-use crate::time::{ANSWER_WITHIN, end_of_wait, until};
+use crate::time::within;
 
 /// The shortest pause before a client checks again whether a taken lock is free. The longest pause
 /// is twice as long.
@@ -104,10 +103,8 @@ impl Lock {
         matches!(self.state, State::Unsettled { .. } | State::Releasing { .. })
     }
 
-    /// Acquires the lock, and waits for other clients for at most `timeout`.
-    ///
-    /// Even a `timeout` of zero gets a free lock. Unless the store shows another holder, a `timeout`
-    /// below 4 s counts as 4 s. For a strict limit, drop the future.
+    /// Acquires the lock within `timeout`. That time includes the round trips to the store, so a very short
+    /// one misses even a free lock.
     ///
     /// A client that already holds the lock keeps it. If an
     /// earlier release was not answered, the client first completes that release, and another
@@ -119,10 +116,7 @@ impl Lock {
     pub async fn acquire(&mut self, timeout: Duration) -> Result<(), AcquireError> {
         let runtime = Arc::clone(&self.runtime);
         let mut taken_until = None;
-        let was_taken = AtomicBool::new(false);
-        let end =
-            end_of_wait(&*runtime, timeout, ANSWER_WITHIN, || was_taken.load(Ordering::Relaxed));
-        let acquired = until(end, self.retry_until_held(&mut taken_until, &was_taken)).await;
+        let acquired = within(&*runtime, timeout, self.retry_until_held(&mut taken_until)).await;
         let is_fresh = |until| runtime.now() <= until;
         match acquired {
             Some(acquired) => acquired,
@@ -153,15 +147,13 @@ impl Lock {
     }
 
     /// Tries to acquire the lock until it succeeds. Stores in `taken_until` until when the last
-    /// read that found the lock taken counts as recent, and in `was_taken` whether there was such a read.
+    /// read that found the lock taken counts as recent.
     async fn retry_until_held(
         &mut self,
         taken_until: &mut Option<Duration>,
-        was_taken: &AtomicBool,
     ) -> Result<(), AcquireError> {
         self.settle().await.map_err(|_| AcquireError::Maybe)?;
         while !self.is_held() && !self.attempt(taken_until).await? {
-            was_taken.store(taken_until.is_some(), Ordering::Relaxed);
             let spread = u64::try_from(PAUSE.as_micros()).unwrap_or(u64::MAX).max(1);
             let more = Duration::from_micros(self.runtime.random() % spread);
             self.runtime.sleep(PAUSE + more).await;

@@ -85,10 +85,19 @@ fn run_exits_124_when_wait_is_over() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_with_short_wait_takes_only_a_free_lock() {
     let nodes = Nodes::start();
-    let short = ["--wait", "1ms", "--timeout", "1m"];
-    assert_eq!(nodes.run(&short, "exit 7").code, Some(7));
+    let short = ["--wait", "1ms"];
+    // An attempt without an answer may leave its entry in the queue, which the next attempt then sees.
+    eventually("the free lock", || (nodes.run(&short, "exit 7").code == Some(7)).then_some(()));
     let _holder = nodes.hold("1m");
     assert_eq!(with_answer(|| nodes.run(&short, "exit 7")).code, Some(124));
+}
+
+#[test]
+fn long_timeout_does_not_prolong_the_wait() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    let args = ["run", "--cluster", &address, "--name", "l", "--wait", "1ms", "--timeout", "60m"];
+    run(&[&args[..], &["--", "true"]].concat()).fails(125, &[&address]);
 }
 
 #[test]

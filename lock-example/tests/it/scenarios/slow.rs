@@ -44,38 +44,12 @@ fn fenced_lock_on_slow_store_is_held_with_one_lease() {
 }
 
 #[test]
-fn short_wait_gets_a_free_lock_and_reports_a_held_one() {
-    for (wait, one_way) in [(Duration::ZERO, MS), (MS, 20 * MS), (500 * MS, 200 * MS)] {
-        play(3, |harness| async move {
-            let [first, second] = clients_with_delay(&harness, one_way).await;
-            let _guard = first.fenced().acquire("f", 10 * SECOND, wait).await.unwrap();
-            let waited = second.fenced().acquire("f", 10 * SECOND, wait).await;
-            assert!(matches!(waited, Err(fenced::AcquireError::TimedOut)), "{waited:?}");
-
-            first.versioned().acquire(wait).await.unwrap();
-            let waited = second.versioned().acquire(wait).await;
-            assert!(matches!(waited, Err(versioned::AcquireError::Taken)), "{waited:?}");
-        });
-    }
-}
-
-#[test]
-fn short_wait_is_not_prolonged_for_a_held_lock() {
+fn timeout_of_acquire_includes_the_round_trips() {
     play(1, |harness| async move {
-        let [first, second] = clients_with_delay(&harness, 20 * MS).await;
-        let guard = first.fenced().acquire("f", 10 * SECOND, MS).await.unwrap();
-        let mut lock = first.versioned();
-        lock.acquire(MS).await.unwrap();
-        let wait = async {
-            second.fenced().acquire("f", 10 * SECOND, MS).await.unwrap_err();
-            second.versioned().acquire(MS).await.unwrap_err();
-        };
-        let release = async {
-            harness.sleep(SECOND).await;
-            guard.release().await.unwrap();
-            lock.release().await.unwrap();
-        };
-        futures::future::join(wait, release).await;
+        let [client, _] = clients_with_delay(&harness, 20 * MS).await;
+        let waited = client.fenced().acquire("f", 10 * SECOND, MS).await;
+        assert!(matches!(waited, Err(fenced::AcquireError::NoAnswer)), "{waited:?}");
+        client.versioned().acquire(MS).await.unwrap_err();
     });
 }
 

@@ -1,6 +1,5 @@
 //! Tests of the versioned lock.
 
-use std::pin::pin;
 use std::sync::atomic::Ordering;
 
 use futures::future::{Either, join_all, select};
@@ -227,8 +226,8 @@ fn late_acquire_request_does_not_take_free_lock() {
         let mut lock = first.versioned();
         let mut seconds = second.versioned();
         for _ in 0..30 {
-            // The client gives up if a request is delayed. The test allows both results.
-            select(pin!(lock.acquire(TIME_LIMIT)), pin!(harness.sleep(150 * MS))).await;
+            // This fails if a delayed request exceeds the time limit. The test allows both results.
+            let _ = lock.acquire(150 * MS).await;
             lock.release().await.unwrap();
             harness.sleep(3 * SECOND).await;
             seconds.acquire(TIME_LIMIT).await.expect("the lock is free");
