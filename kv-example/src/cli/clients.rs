@@ -250,12 +250,12 @@ pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
     let progress = |lines| bar.set_position(lines);
     let begin = Instant::now();
     let import = Import { clerk: &clerk, survey, window, progress: &progress };
-    // Unlike `Import::run`, this can check a text of any size first, because a file can be read again.
+    // Unlike `Import::run`, this can check the text first, because a file can be read again.
     let imported = async {
         let mut source = &text.get_ref().source;
-        let longest = import.inspect(BufReader::new(source)).await?;
+        let inspection = import.inspect(BufReader::new(source)).await?;
         source.rewind().map_err(text::LinesError::Io)?;
-        import.replace(text, longest).await
+        import.replace(text, inspection).await
     }
     .await;
     bar.finish_and_clear();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{BufRead, Read};
+use std::io::BufRead;
 use std::num::NonZeroUsize;
 
 use bytes::Bytes;
@@ -19,10 +19,7 @@ use crate::store::{Version, Versioned};
 /// key has changed since that read.
 const TRIES_MAX: usize = 8;
 
-/// How much of a text [`Import::run`] keeps in memory, to check it before the store changes.
-const READ_AHEAD_BYTES_MAX: u64 = 16 << 20;
-
-/// The number of keys that one request reads in the search for keys that no import wrote.
+/// The number of keys that one request reads in [`Import::inspect`].
 const PAGE_KEYS: u32 = 256;
 
 /// The settings of an import.
@@ -110,6 +107,39 @@ enum LineOutcome {
     Present,
 }
 
+/// The result of comparing a text with the store. The default lets an import check and delete nothing in advance.
+#[derive(Default)]
+pub(crate) struct Inspection {
+    /// The longest line of the text, with its number.
+    longest: Option<(u64, Bytes)>,
+    /// The number of lines of an incomplete earlier text before its first missing line. Later keys may be the
+    /// user's own, because the manifest does not record where an import stopped.
+    stored: u64,
+    /// The number of these lines with which the new text begins too.
+    common: u64,
+}
+
+/// Reads the stored lines in ascending order, a page at a time.
+struct StoredLines<'a> {
+    clerk: &'a Clerk,
+    page: BTreeMap<String, Versioned>,
+    /// The keys after this one are not read yet. `None` means that the store has no more.
+    read_to: Option<String>,
+}
+
+impl StoredLines<'_> {
+    async fn get(&mut self, number: u64) -> Result<Option<&Bytes>, ImportError> {
+        let key = line_key(number);
+        while let Some(after) = self.read_to.take_if(|read_to| *read_to < key) {
+            let failed = |error| ImportError::Client { place: Place::Line(number), error };
+            let page = self.clerk.scan("", Some(&after), PAGE_KEYS).await.map_err(failed)?;
+            self.read_to = page.entries.last().filter(|_| page.more).map(|(key, _)| key.clone());
+            self.page = BTreeMap::from_iter(page.entries);
+        }
+        Ok(self.page.get(&key).map(|current| &current.value))
+    }
+}
+
 impl Import<'_> {
     /// Writes the lines of `text`. This must be the text that [`Import::survey`] describes.
     ///
@@ -117,71 +147,54 @@ impl Import<'_> {
     /// leaves it alone. If the key holds a different line from an earlier import, the import overwrites it.
     /// The import can therefore be run again after an error, or with another text.
     ///
-    /// An earlier text stays intact if the store is already full. It also does if a line in the first 16 MiB
-    /// is too long for the store, or needs a key that no import wrote. If a full store holds an incomplete
-    /// text, the import deletes that text to make room.
-    ///
     /// # Errors
     /// Returns an [`ImportError`]. If the import had begun to write, exports fail until an import succeeds.
-    pub async fn run(&self, mut text: impl BufRead) -> Result<Imported, ImportError> {
-        let mut head = Vec::new();
-        text.by_ref().take(READ_AHEAD_BYTES_MAX).read_to_end(&mut head).map_err(LinesError::Io)?;
-        let whole_lines_bytes = match (head.len() as u64) < self.survey.bytes {
-            true => head.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1),
-            false => head.len(),
-        };
-        let longest = self.inspect(&head[..whole_lines_bytes]).await?;
-        self.replace(head.as_slice().chain(text), longest).await
+    pub async fn run(&self, text: impl BufRead) -> Result<Imported, ImportError> {
+        self.replace(text, Inspection::default()).await
     }
 
-    /// Checks that no line of `text` would overwrite a key that no import wrote. Returns the longest line
-    /// with its number. Changes nothing.
-    pub(crate) async fn inspect(
-        &self,
-        text: impl BufRead,
-    ) -> Result<Option<(u64, Bytes)>, ImportError> {
-        let replaceable_max = self.manifest().await?.0.map_or(0, |before| before.lines_max);
-        let mut longest: Option<(u64, Bytes)> = None;
-        let mut existing = BTreeMap::new();
-        // The keys after this one are not read yet. `None` means that the store has no more.
-        let mut read_to = Some(line_key(replaceable_max));
+    /// Compares `text` with the store, and fails if a line would overwrite a key beyond the earlier text.
+    /// Changes nothing.
+    pub(crate) async fn inspect(&self, text: impl BufRead) -> Result<Inspection, ImportError> {
+        let (before, _) = self.manifest().await?;
+        let lines_max = before.map_or(0, |before| before.lines_max);
+        let skipped = before.filter(|before| before.complete).map_or(0, |_| lines_max);
+        let read_to = Some(line_key(skipped));
+        let mut existing = StoredLines { clerk: self.clerk, page: BTreeMap::new(), read_to };
+        let mut found = Inspection::default();
         for (_, line) in (0..self.survey.lines).zip(Lines::new(text)) {
             let (number, line) = line?;
-            let key = line_key(number);
-            while let Some(after) = read_to.take_if(|read_to| *read_to < key) {
-                let failed = |error| ImportError::Client { place: Place::Line(number), error };
-                let page = self.clerk.scan("", Some(&after), PAGE_KEYS).await.map_err(failed)?;
-                read_to = page.entries.last().filter(|_| page.more).map(|(key, _)| key.clone());
-                existing = BTreeMap::from_iter(page.entries);
+            if let Some(current) = existing.get(number).await? {
+                let is_same = *current == line;
+                if number <= lines_max {
+                    found.stored += u64::from(found.stored + 1 == number);
+                    found.common += u64::from(found.common + 1 == number && is_same);
+                } else if !is_same {
+                    return Err(ImportError::Foreign { key: line_key(number) });
+                }
             }
-            if existing.get(&key).is_some_and(|current| current.value != line) {
-                return Err(ImportError::Foreign { key });
-            }
-            if longest.as_ref().is_none_or(|(_, longest)| line.len() > longest.len()) {
-                longest = Some((number, line));
+            if found.longest.as_ref().is_none_or(|(_, longest)| line.len() > longest.len()) {
+                found.longest = Some((number, line));
             }
         }
-        Ok(longest)
+        while found.stored < lines_max && existing.get(found.stored + 1).await?.is_some() {
+            found.stored += 1;
+        }
+        Ok(found)
     }
 
-    /// Replaces the stored text, if the store admits the line `longest` from [`Import::inspect`].
+    /// Replaces the stored text, if the store admits the longest line.
     pub(crate) async fn replace(
         &self,
         text: impl BufRead,
-        longest: Option<(u64, Bytes)>,
+        inspection: Inspection,
     ) -> Result<Imported, ImportError> {
         let Survey { lines, final_line_feed, bytes: _ } = self.survey;
+        let Inspection { longest, stored, common } = inspection;
         let (before, version) = self.manifest().await?;
         let lines_max = before.map_or(0, |before| before.lines_max);
-        let mut surplus_max = lines_max;
-        let mut deleted = 0;
-        // A full store refuses even to shorten a line. No export can read an incomplete text, so its lines
-        // can go before the manifest changes.
-        if before.is_some_and(|before| !before.complete) && self.is_full().await? {
-            deleted = self.delete_lines(lines, lines_max).await?;
-            self.delete_lines(0, lines.min(lines_max)).await?;
-            surplus_max = 0;
-        }
+        let is_incomplete = before.is_some_and(|before| !before.complete);
+        let left = if is_incomplete { self.make_room(common, stored).await? } else { stored };
         if let Some((number, line)) = longest {
             let failed = |error| ImportError::Client { place: Place::Line(number), error };
             self.probe(&line_key(number), line).await.map_err(failed)?;
@@ -189,12 +202,30 @@ impl Import<'_> {
         let incomplete =
             Manifest { lines, final_line_feed, complete: false, lines_max: lines_max.max(lines) };
         let version = self.put_manifest(incomplete, version).await?;
-        // Delete first, because the new lines may need the room.
-        deleted += self.delete_lines(lines, surplus_max).await?;
+        // The new lines may need the room of the incomplete text.
+        let was_full = left < stored;
+        self.delete_lines(if was_full { common } else { lines }, left).await?;
         let imported = self.write_lines(text, lines_max).await?;
+        let deleted =
+            stored.saturating_sub(lines) + self.delete_lines(lines.max(stored), lines_max).await?;
         let complete = Manifest { complete: true, lines_max: lines, ..incomplete };
         self.put_manifest(complete, version).await?;
         Ok(Imported { deleted, ..imported })
+    }
+
+    /// Shortens an incomplete text of `stored` lines while the store is full, but keeps its first `common`
+    /// lines. Returns the number of lines that are left.
+    ///
+    /// A full store refuses to change the manifest, and does not show whether it would admit a long line. So
+    /// this must come first, although the import may still be refused.
+    async fn make_room(&self, common: u64, stored: u64) -> Result<u64, ImportError> {
+        let mut left = stored;
+        while left > common && self.is_full().await? {
+            let step = (stored - left).clamp(1, left - common);
+            self.delete_lines(left - step, left).await?;
+            left -= step;
+        }
+        Ok(left)
     }
 
     /// Checks that the store admits a write. The write has no effect, because no key reaches its version.

@@ -1,14 +1,10 @@
 //! Tests of the output and the exit code of each command.
 
 use std::fs;
-use std::num::NonZeroUsize;
 use std::process::Command;
 
-use kv_example::clerk::Clerk;
-use kv_example::connect::{connect, within};
-use kv_example::text::{Import, survey};
 use serde_json::{Value, json};
-use test_support::{Process, Ran, TIME_LIMIT, eventually};
+use test_support::{Process, Ran, eventually};
 
 use crate::process::{Cluster, PROGRAM, run};
 
@@ -188,15 +184,8 @@ fn import(cluster: &Cluster, text: &str) -> Ran {
 #[test]
 fn refused_import_keeps_the_earlier_text() {
     let cluster = Cluster::start(1, &["--value-bytes-max", "1000", "--quota-bytes", "1500"]);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let _entered = runtime.enter();
-    let clerk = Clerk::new(connect(&cluster.members.parse().unwrap(), within(TIME_LIMIT)).unwrap());
     let is_refused = |text: &str, reason: &str| {
         import(&cluster, text).fails(1, &[reason]);
-        let survey = survey(&mut text.as_bytes()).unwrap();
-        let call = Import { clerk: &clerk, survey, window: NonZeroUsize::MIN, progress: &|_| {} };
-        let error = runtime.block_on(call.run(text.as_bytes())).unwrap_err();
-        assert!(error.to_string().contains(reason), "{error}");
         assert_eq!(cluster.run(&["export"]).ok().text(), "earlier\n");
     };
     import(&cluster, "earlier\n").ok();
@@ -218,6 +207,33 @@ fn import_replaces_a_text_that_has_filled_the_quota() {
         import(&cluster, small).ok();
         assert_eq!(cluster.run(&["export"]).ok().text(), small);
     }
+}
+
+#[test]
+fn refused_import_keeps_progress_and_keys_beyond_it() {
+    let cluster = Cluster::start(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
+    let text = "a\n".repeat(30);
+    import(&cluster, &text).fails(1, &["store is full"]);
+    cluster.run(&["delete", "0000000009"]).ok();
+    cluster.run(&["put", "0000000025", "mine"]).ok();
+    let line = || cluster.run(&["get", "0000000007", "--json"]).ok().json();
+    let before = line();
+    import(&cluster, &text).fails(1, &["line 1:", "store is full"]);
+    import(&cluster, &"x".repeat(101)).fails(1, &["101 bytes"]);
+    assert_eq!(line(), before);
+    import(&cluster, &"b\n".repeat(20)).fails(1, &["store is full"]);
+    assert!(cluster.run(&["get", "0000000025"]).ok().text().contains("mine"));
+}
+
+#[test]
+fn import_compares_more_keys_than_one_page_has() {
+    let cluster = Cluster::start(1, &["--quota-bytes", "60000"]);
+    import(&cluster, &"a\n".repeat(400)).fails(1, &["store is full"]);
+    import(&cluster, &"a\n".repeat(270)).ok();
+    // Without the manifest, all lines count as the user's keys.
+    cluster.run(&["delete", "import"]).ok();
+    import(&cluster, &("a\n".repeat(256) + "b\n")).fails(1, &["0000000257", "no import wrote"]);
+    assert_eq!(cluster.run(&["get", "import"]).code, Some(1));
 }
 
 #[test]
