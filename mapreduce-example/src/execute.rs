@@ -13,6 +13,7 @@ mod reduce;
 use std::cmp::Ordering;
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use async_trait::async_trait;
 
@@ -91,7 +92,7 @@ impl DataExecutor {
             .map_err(|error| TaskError::Failed(error.to_string()))?;
         let stores = self.stores.with_watchdog(Arc::clone(stop));
         let layout = Layout::new(&stores, spec)?;
-        self.shares.check(&stores, spec, id.task)?;
+        self.shares.check(&stores, spec, *id, Instant::now())?;
         if !matches!(id.task, TaskId::Publish) {
             layout.claim()?;
         }

@@ -206,9 +206,10 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
         abandon(left).await;
         return Err(Failure::refused(failure));
     }
-    beside(move || check_results(&left)).await?;
+    let are_found = beside(move || check_results(&left)).await?;
     let text = match json {
         true => super::jobs::view_json(&view).to_string(),
+        false if !are_found => format!("job {id} is done, but its results were not found here"),
         false => format!("job {id} is done: the results are in {}", progress::place(&output)),
     };
     print_line(&text).map_err(|failure| failure.after(&format!("job {id} is done")))
@@ -225,14 +226,17 @@ fn marked(mut spec: JobSpec) -> JobSpec {
     spec
 }
 
-/// Warns if the results of a successful job are not here.
-fn check_results(spec: &JobSpec) {
+/// Returns whether the results of a successful job are here, and warns otherwise.
+fn check_results(spec: &JobSpec) -> bool {
     let stores = Stores::new();
     data::unmark(&stores, spec);
-    if Layout::new(&stores, spec).and_then(|layout| layout.is_published()) == Ok(false) {
-        let output = progress::place(&spec.output);
-        tracing::warn!(
+    let output = progress::place(&spec.output);
+    match Layout::new(&stores, spec).and_then(|layout| layout.is_published()) {
+        Ok(true) => return true,
+        Ok(false) => tracing::warn!(
             "the results are not in {output} on this machine: the workers may not share this folder"
-        );
+        ),
+        Err(error) => tracing::warn!("cannot look for the results in {output}: {error}"),
     }
+    false
 }

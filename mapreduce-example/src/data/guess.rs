@@ -188,9 +188,11 @@ fn legacy(head: &[u8], is_whole: bool) -> Result<Guess<Option<&'static Encoding>
         encoding.decode_without_bom_handling(word).0
             != WINDOWS_1252.decode_without_bom_handling(word).0
     };
-    // One or two different letters fit many encodings, however many words have them.
+    // One or two different letters fit many encodings, however many words have them. But inside a word, a
+    // wrong reading would split or change the word.
     let is_varied = BTreeSet::from_iter(head.utf8_chunks().flat_map(|it| it.invalid())).len() > 2;
-    if is_varied && evidence(words.iter().filter(differs)) >= EVIDENCE_BYTES_MIN {
+    let is_inside = words.iter().filter(differs).any(|word| has_non_ascii_inside(word));
+    if (is_varied || is_inside) && evidence(words.iter().filter(differs)) >= EVIDENCE_BYTES_MIN {
         return Err(refusal(encoding.name()));
     }
     // `EncodingDetector` does not know the encodings of DOS and old Macs.
@@ -212,6 +214,11 @@ fn legacy(head: &[u8], is_whole: bool) -> Result<Guess<Option<&'static Encoding>
 fn words(text: &[u8]) -> BTreeSet<&[u8]> {
     let all = text.split(|byte| byte.is_ascii() && !byte.is_ascii_alphabetic());
     all.filter(|word| from_utf8(word).is_err() && BTreeSet::from_iter(*word).len() >= 3).collect()
+}
+
+/// Whether non-ASCII bytes stand between two ASCII letters of a word.
+fn has_non_ascii_inside(word: &[u8]) -> bool {
+    word.split(|byte| !byte.is_ascii()).filter(|letters| !letters.is_empty()).count() > 1
 }
 
 /// Counts the non-ASCII bytes of words.
@@ -272,13 +279,13 @@ mod tests {
     }
 
     #[test]
-    fn two_different_letters_are_no_reason_for_a_refusal() {
+    fn one_letter_is_refused_only_inside_many_words() {
         let units = "mm cm dm km ft yd in mi nm um hm Nm Sm".split(' ');
         let volumes = String::from_iter(units.map(|unit| format!("5 {unit}³\n")));
         let names = "Michał Paweł Rafał Wisła mały biały miły stały głos płot słowo łapa złoto\n";
-        for text in [WINDOWS_1252.encode(&volumes).0, WINDOWS_1250.encode(names).0] {
-            assert!(encoding(&text, true).is_ok(), "{text:?}");
-        }
+        assert!(encoding(&WINDOWS_1252.encode(&volumes).0, true).is_ok());
+        assert!(encoding(&WINDOWS_1250.encode("Wisła\n").0, true).is_ok());
+        assert!(encoding(&WINDOWS_1250.encode(names).0, true).is_err());
     }
 
     #[test]

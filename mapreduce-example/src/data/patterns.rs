@@ -47,7 +47,7 @@ pub(super) fn count_results_once(files: &mut Vec<(Location, u64)>) {
     let mut wanted: BTreeSet<_> = files.iter().map(|(file, _)| identity(file)).collect();
     for (file, _) in files.iter().filter(|(file, _)| [MERGED, SUCCESS].contains(&file.file_name()))
     {
-        let Some(folder) = results_around(file) else { continue };
+        let Some(folder) = folder_of(file) else { continue };
         let is_wanted = |name: &str| wanted.contains(&identity(&folder.join(name)));
         // A user may have the right to read a named file, but not to list its folder.
         let parts = list(&folder, &|name| name.starts_with(PART)).unwrap_or_default().objects;
@@ -56,23 +56,37 @@ pub(super) fn count_results_once(files: &mut Vec<(Location, u64)>) {
             true => has_a_part || is_wanted(MERGED),
             false => has_a_part && parts.iter().all(|part| is_wanted(part)),
         };
-        if is_surplus {
+        if is_surplus && has_published_results(&folder) {
             wanted.remove(&identity(file));
-        } else if has_a_part {
-            tracing::warn!("some lines count twice: {} repeats the parts beside it", file.name());
+        } else if has_a_part && file.file_name() == MERGED {
+            tracing::warn!("lines count twice if {} repeats the parts beside it", file.name());
         }
     }
     files.retain(|(file, _)| wanted.contains(&identity(file)));
 }
 
-/// The folder of `file`, if a job of this program has published its results there.
-fn results_around(file: &Location) -> Option<Location> {
+fn folder_of(file: &Location) -> Option<Location> {
     let segments = file.segments();
     let (_, parents) = segments.split_last()?;
-    let folder = parents.iter().fold(file.root(), |folder, name| folder.join(name));
+    Some(parents.iter().fold(file.root(), |folder, name| folder.join(name)))
+}
+
+/// Whether a job of this program has published its results in `folder`.
+fn has_published_results(folder: &Location) -> bool {
     let success = folder.join(SUCCESS);
-    let bytes = bytes_of(&success).ok()?.min(SUCCESS_PREFIX.len() as u64);
-    (bytes > 0 && success.read_range(0..bytes).ok()? == SUCCESS_PREFIX).then_some(folder)
+    let bytes = SUCCESS_PREFIX.len() as u64;
+    bytes_of(&success).is_ok_and(|size| size >= bytes)
+        && success.read_range(0..bytes).is_ok_and(|head| head == SUCCESS_PREFIX)
+}
+
+/// Whether any of these files in `folder` is a result of a job, also of another program such as Hadoop.
+fn are_results(folder: &Location, names: &[String]) -> bool {
+    names.iter().any(|name| name == MERGED || name.starts_with(PART))
+        && folder.join(SUCCESS).head().is_ok()
+}
+
+fn warn_of_results(folder: &Location) {
+    tracing::warn!("the input contains the results of another job: {}", folder.name());
 }
 
 fn is_folder(place: &Location) -> Result<bool, DataError> {
@@ -91,10 +105,9 @@ fn files_of(folder: Location) -> Result<Vec<(Location, u64)>, InputError> {
     let named = folder.url().to_owned();
     for folder in folders_below(vec![folder], &is_wanted)? {
         let names = list(&folder, &is_wanted)?.objects;
-        let may_be_results = names.iter().any(|name| name == MERGED || name.starts_with("part-"));
-        let are_results = may_be_results && folder.join(SUCCESS).head().is_ok();
+        let are_results = are_results(&folder, &names);
         if are_results && folder.url() != named {
-            tracing::warn!("the input contains the results of another job: {}", folder.name());
+            warn_of_results(&folder);
         }
         for name in names {
             // Skip the file `merged` among the results of a job, because it repeats the content of
@@ -126,10 +139,16 @@ fn files_like(place: &Location, pattern: &str) -> Result<Vec<(Location, u64)>, I
     for segment in parents {
         folders = descend(folders, segment, pattern)?;
     }
+    // The user has chosen the folder before the first wildcard, but may not know of results below it.
+    let named_depth = literal.len() + parents.iter().take_while(|name| !is_pattern(name)).count();
     let mut found = Vec::new();
     for folder in folders {
         if is_pattern(last) {
-            for name in list(&folder, &matcher(last, pattern)?)?.objects {
+            let names = list(&folder, &matcher(last, pattern)?)?.objects;
+            if folder.segments().len() > named_depth && are_results(&folder, &names) {
+                warn_of_results(&folder);
+            }
+            for name in names {
                 // A listed file may still be unreadable. This is an error, because the results
                 // would be incomplete without the file.
                 add(&mut found, folder.join(&name))?;

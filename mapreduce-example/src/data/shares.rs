@@ -4,8 +4,12 @@
 //! results there, where the user would not find them. So `submit` leaves a *marker*, the empty file `.mapreduce-JOB`,
 //! and each worker looks for it before its first task of the job.
 //!
-//! A missing marker causes only a warning, because the workers may share a folder that `submit` does not see. If
-//! they do not, a task soon misses the files of another worker, and its error then names the folder.
+//! A worker without the marker may be the only one that lacks the folder, or all workers may share a folder that
+//! `submit` does not see. So it refuses its tasks at first, which leaves them to other workers. It joins the job if:
+//!
+//! - a refused task soon comes back, which the coordinator allows only while no healthy worker is busy;
+//! - another worker has begun the job in this worker's folder; or
+//! - its first refusal of a task could end the job.
 //!
 //! The marker lies in the output folder, or in the nearest existing folder above it. `submit` creates no folder
 //! for it, because workers that run as another user could not write into that folder.
@@ -13,14 +17,16 @@
 //! The first bits of the job's token say that the job has a marker. A new field would change the format of the
 //! coordinator's commands.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 use std::{fs, io};
 
 use super::layout::Layout;
 use super::location::{DataError, Stores};
-use crate::task::{JobSpec, Split, TaskError, TaskId};
+use crate::coordinator::limits::{FAILED_REST_MAX, JOB_TASKS_MAX};
+use crate::task::{AttemptId, JobSpec, Split, TaskError, TaskId};
 
 const MARKER_PREFIX: &str = ".mapreduce-";
 
@@ -92,15 +98,18 @@ pub(crate) fn with_advice(error: &DataError) -> TaskError {
 pub(crate) struct ShareCheck {
     /// The tokens of the latest jobs, each with whether this worker shares its output folder with `submit`.
     checked: Mutex<VecDeque<(u128, bool)>>,
+    /// When this worker last refused a task, by the token of its job. Has at most [`JOB_TASKS_MAX`] entries.
+    refused: Mutex<BTreeMap<(u128, TaskId), Instant>>,
 }
 
 impl ShareCheck {
-    /// Warns once if this worker does not see the marker of a job. Fails if it also lacks the input of `task`.
+    /// Fails if this worker should leave the task to others. Warns once if it joins a job without the marker.
     pub(crate) fn check(
         &self,
         stores: &Stores,
         spec: &JobSpec,
-        task: TaskId,
+        id: AttemptId,
+        now: Instant,
     ) -> Result<(), TaskError> {
         if !is_marked(spec) || self.is_shared(spec).is_some() {
             return Ok(());
@@ -110,9 +119,12 @@ impl ShareCheck {
             find_marker(stores, spec).is_some() || Layout::new(stores, spec)?.is_published()?;
         if !is_shared {
             let folder = output_folder(stores, spec);
-            if let Some(input) = missing_input(stores, spec, task) {
+            if let Some(input) = missing_input(stores, spec, id.task) {
                 let both = format!("{folder} and the input {}", input.display());
                 return Err(TaskError::Failed(not_shared(&both)));
+            }
+            if !Layout::new(stores, spec)?.is_owned()? && self.refuses(spec, id, now) {
+                return Err(TaskError::Failed(not_shared(&folder)));
             }
             tracing::warn!("{}", not_shared(&folder));
         }
@@ -122,12 +134,32 @@ impl ShareCheck {
         Ok(())
     }
 
-    /// Adds the probable cause to the error of a task, if this worker has not seen the job's marker.
+    fn refuses(&self, spec: &JobSpec, id: AttemptId, now: Instant) -> bool {
+        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = refused.insert((spec.token, id.task), now);
+        if refused.len() > JOB_TASKS_MAX {
+            refused.clear();
+        }
+        match before {
+            // After `FAILED_REST_MAX`, a task comes back even while healthy workers are busy.
+            Some(before) => now.duration_since(before) > FAILED_REST_MAX / 2,
+            None => id.attempt.0 < spec.failures_max,
+        }
+    }
+
+    /// Tells the probable cause of a task's error, if this worker has not seen the job's marker.
     pub(crate) fn explain(&self, stores: &Stores, spec: &JobSpec, error: TaskError) -> TaskError {
-        if error == TaskError::Stopped || self.is_shared(spec) != Some(false) {
+        if self.is_shared(spec) != Some(false) {
             return error;
         }
-        TaskError::Failed(format!("{error}; {}", not_shared(&output_folder(stores, spec))))
+        let explained = format!("{error}; {}", not_shared(&output_folder(stores, spec)));
+        match error {
+            TaskError::Failed(_) => return TaskError::Failed(explained),
+            // The coordinator needs this variant to run the map task again.
+            TaskError::LostMap(_) => tracing::warn!("{explained}"),
+            TaskError::Stopped => {}
+        }
+        error
     }
 
     fn is_shared(&self, spec: &JobSpec) -> Option<bool> {
@@ -157,6 +189,12 @@ fn missing_input(stores: &Stores, spec: &JobSpec, task: TaskId) -> Option<PathBu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::coordinator::limits::FAILED_REST;
+    use crate::task::{Attempt, JobId};
+
+    fn attempt(task: TaskId, number: u32) -> AttemptId {
+        AttemptId { job: JobId(1), task, attempt: Attempt(number) }
+    }
 
     /// Returns a job with a marker in `shared`, and the same job as a worker sees it that has only `own`.
     fn jobs(shared: &Path, own: &Path) -> [JobSpec; 2] {
@@ -177,7 +215,14 @@ mod tests {
     fn worker_names_each_folder_that_it_does_not_share() {
         let [shared, own] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [unshared, spec] = jobs(shared.path(), own.path());
-        let check = |spec| ShareCheck::default().check(&Stores::new(), spec, TaskId::Map(0));
+        let check = |spec| {
+            ShareCheck::default().check(
+                &Stores::new(),
+                spec,
+                attempt(TaskId::Map(0), 1),
+                Instant::now(),
+            )
+        };
         check(&spec).unwrap();
         let error = check(&unshared).unwrap_err().to_string();
         let own = own.path().display();
@@ -187,16 +232,37 @@ mod tests {
 
     #[test]
     #[cfg_attr(windows, ignore = "it writes a path as a URL")]
-    fn worker_with_its_own_output_folder_names_it_after_a_loss() {
+    fn worker_without_marker_explains_failures_and_keeps_losses() {
+        let [shared, own] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [spec, _] = jobs(shared.path(), own.path());
+        let shares = ShareCheck::default();
+        shares.check(&Stores::new(), &spec, attempt(TaskId::Reduce(0), 1), Instant::now()).unwrap();
+        let explain = |error| shares.explain(&Stores::new(), &spec, error);
+        let failure = explain(TaskError::Failed(String::new())).to_string();
+        assert!(failure.contains("does not share the output folder"), "{failure}");
+        assert_eq!(explain(TaskError::LostMap(0)), TaskError::LostMap(0));
+    }
+
+    #[test]
+    #[cfg_attr(windows, ignore = "it writes a path as a URL")]
+    fn worker_without_marker_leaves_tasks_to_other_workers() {
         let [shared, own] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         fs::write(own.path().join("text"), "a").unwrap();
-        let [unshared, usual] = jobs(shared.path(), own.path()).map(|spec| {
-            let shares = ShareCheck::default();
-            shares.check(&Stores::new(), &spec, TaskId::Map(0)).unwrap();
-            shares.explain(&Stores::new(), &spec, TaskError::LostMap(0))
-        });
-        assert!(unshared.to_string().contains("does not share the output folder"), "{unshared}");
-        assert_eq!(usual, TaskError::LostMap(0));
+        let [mut spec, _] = jobs(shared.path(), own.path());
+        spec.failures_max = 4;
+        let start = Instant::now();
+        let joins = |worker: &ShareCheck, number, now| {
+            worker.check(&Stores::new(), &spec, attempt(TaskId::Map(0), number), now).is_ok()
+        };
+        let worker = ShareCheck::default();
+        for number in 1..=5 {
+            assert!(!joins(&worker, number, start + number * FAILED_REST_MAX), "others are busy");
+        }
+        assert!(joins(&worker, 6, start + 5 * FAILED_REST_MAX + FAILED_REST), "it is alone");
+        assert!(!joins(&ShareCheck::default(), 2, start), "a straggler's second attempt");
+        assert!(joins(&ShareCheck::default(), 4, start), "the last attempt");
+        Layout::new(&Stores::new(), &spec).unwrap().claim().unwrap();
+        assert!(joins(&ShareCheck::default(), 1, start), "another worker uses its folder");
     }
 
     #[test]
@@ -210,6 +276,8 @@ mod tests {
         crate::data::publish(&layout, &[], || Ok(())).unwrap();
         unmark(&stores, &spec);
         assert_eq!(find_marker(&stores, &spec), None);
-        ShareCheck::default().check(&stores, &spec, TaskId::Publish).unwrap();
+        ShareCheck::default()
+            .check(&stores, &spec, attempt(TaskId::Publish, 2), Instant::now())
+            .unwrap();
     }
 }

@@ -353,3 +353,51 @@ fn job_succeeds_in_an_output_folder_that_only_workers_see() {
     cluster.end_of(&job);
     folder.assert_is_done("word-count", &[]);
 }
+
+#[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
+fn submit_does_not_claim_results_that_it_cannot_find() {
+    let cluster = Cluster::start();
+    let folder = Folder::of_the_book(1, 1);
+    let args = ["submit", "--cluster", cluster.text(), "--job", "word-count", "--wait"];
+    let places = ["--input", &folder.pattern(), "--output", &folder.output()];
+    std::fs::create_dir_all(folder.output()).unwrap();
+    let submit = start(PROGRAM, &[&args[..], &places].concat());
+    let line = submit.line(0);
+    let job = line.split([' ', ':']).nth(1).unwrap();
+    // While `submit` is paused, the path leads to a folder without the marker.
+    submit.signal("STOP");
+    std::fs::remove_dir_all(folder.output()).unwrap();
+    let _worker = cluster.worker("1");
+    cluster.end_of(job);
+    folder.assert_is_done("word-count", &[]);
+    std::fs::remove_dir_all(folder.output()).unwrap();
+    submit.signal("CONT");
+    let ran = submit.end();
+    assert!(ran.text().contains("its results were not found here"), "{ran:?}");
+}
+
+#[test]
+fn submit_warns_of_results_among_its_inputs() {
+    let cluster = Cluster::start();
+    let folder = Folder::of_the_book(1, 1);
+    let path = |name: &str| folder.dir.path().join(name).display().to_string();
+    std::fs::create_dir(path("in/old")).unwrap();
+    for name in ["in/old/_SUCCESS", "in/old/merged", "in/old/part-00000"] {
+        std::fs::write(path(name), "job 7").unwrap();
+    }
+    let warns = |input: &str, words: &str| {
+        let output = path(&format!("out {} {words}", input.len()));
+        let args = ["--job", "word-count", "--input", &path(input), "--output", &output];
+        cluster.run("submit", &args).ok().stderr.contains(words)
+    };
+    for (input, is_warned) in
+        [("in", true), ("in/**", true), ("in/old/**", false), ("in/**/*.txt", false)]
+    {
+        assert_eq!(warns(input, "results of another job"), is_warned, "{input}");
+    }
+    std::fs::remove_file(path("in/old/_SUCCESS")).unwrap();
+    for input in ["in/old", "in/old/*"] {
+        assert!(warns(input, "count twice"), "{input}");
+    }
+}
