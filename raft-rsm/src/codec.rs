@@ -15,6 +15,7 @@
 //! | [`fingerprint`] | a checksum of a command that ignores the order within its maps |
 //! | [`protocol`] | the clients' requests and the nodes' answers |
 //! | [`refusal`] | the error texts that affect behaviour, and the functions that classify them |
+//! | [`remedy`] | the advice in errors about the user's types |
 //! | [`state`] | the snapshot image of a state that implements `Serialize` and `Deserialize` |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
@@ -32,6 +33,7 @@ pub(crate) mod protocol;
 pub(crate) mod refusal;
 #[cfg(test)]
 pub(crate) mod released;
+pub(crate) mod remedy;
 pub(crate) mod self_describing;
 pub(crate) mod state;
 pub mod wire;

@@ -457,8 +457,11 @@ pub enum StopReason {
     },
     /// The state of this replica differs from the state of the majority, although all replicas applied the
     /// same commands. Either the state machine is not deterministic ([`crate::StateMachine`]), or this node
-    /// runs another program, or its memory or disk is damaged. The other replicas continue. The snapshots of
-    /// this node contain the wrong state, too, so the node must join again with an empty disk.
+    /// runs another program, or its memory or disk is damaged. The other replicas continue.
+    ///
+    /// If the node's program has changed, start the previous program, which applies the log again. This does not
+    /// help if a snapshot or a database already contains the wrong state. The node must then join again with an
+    /// empty disk. Do not simply restart the node, because it may serve the wrong state.
     #[error("{}", diverged(*index, *agreed, *own, *majority))]
     Diverged {
         /// The index at which the checksums were compared. The cause of the difference is at or
@@ -514,7 +517,8 @@ fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) 
     format!(
         "this replica has diverged from the majority {place} (its checksum is {own:08x}, that of the majority is \
          {majority:08x}): its state machine is not deterministic, its program differs, or its memory or disk is \
-         damaged; move its data directory away and keep it, because it may have the only right state; then let the \
-         node join again with an empty disk"
+         damaged; do not simply restart it, because it may serve the wrong state; if its program has changed, and the \
+         new one has written no snapshot or database, start the previous program; otherwise move its data directory \
+         away and keep it, because it may have the only right state; then let the node join again with an empty disk"
     )
 }

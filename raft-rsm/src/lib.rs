@@ -122,10 +122,11 @@
 //!
 //! # Superseded calls
 //!
-//! The calls on the left remain supported, and cause no warning. New programs do not need them.
+//! The calls on the left remain supported, and cause no compiler warning. New programs do not need them.
 //!
 //! | Instead of | Use | Because it also |
 //! |---|---|---|
+//! | [`snapshot_of`], which is **dangerous** and logs a warning | [`checked_snapshot_of`] | refuses an unreadable snapshot, which would lose all data |
 //! | [`serve`] | [`ServeOptions::auto`] | finds out whether the node has run before, and takes options |
 //! | [`Raft::start`], [`Raft::start_with_connector`] | [`ServeOptions::own_storage`], [`ServeOptions::own_transport`] | gives your parts automatic starts and backups |
 //! | [`cluster_to_join`] | [`ServeOptions::auto`] | creates the data directory, and starts the node |

@@ -32,35 +32,36 @@ use self::survey::Variant;
 use super::budget::Budget;
 use super::encode::Encode;
 use super::payload::decode_limited;
+use super::remedy::{OWN_BYTES, UNLESS_IN_RESPONSE, WRAP};
 use crate::panics::catch;
 use crate::versions;
-
-/// The advice after an error of decoding, which can have other causes too.
-pub(crate) const REMEDY: &str =
-    "if postcard cannot carry a type, wrap it in `raft_rsm::SelfDescribing`";
-
-/// Other values of such a type pass the check, and may already be stored without the wrapper.
-const IF_NEW: &str =
-    "or wrap the type in `raft_rsm::SelfDescribing` if no log or snapshot contains it yet";
 
 /// Why a value would not arrive as it was sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unfit {
     #[error(
         "`{owner}` leaves out its field `{field}`, which postcard cannot read; remove `skip_serializing_if`, \
-         {IF_NEW}"
+         {UNLESS_IN_RESPONSE}"
     )]
     LeftOut { owner: &'static str, field: &'static str },
     #[error(
         "the variant `{variant}` of `{owner}` would not be read as itself; move the variants with \
-         `#[serde(skip)]` or `skip_deserializing` to the end of the enum, {IF_NEW}"
+         `#[serde(skip)]` or `skip_deserializing` to the end of the enum, {UNLESS_IN_RESPONSE}"
     )]
     ChangedVariant { owner: &'static str, variant: &'static str },
-    #[error("{0}; {REMEDY}")]
+    #[error("{0}; {WRAP}")]
     Failed(String),
-    #[error("{0}; if the field also has `skip_deserializing`, use `checked_snapshot_of` instead")]
+    #[error("{0}; {OWN_BYTES}")]
+    Unreadable(String),
+    #[error(
+        "first replace `snapshot_of` with `checked_snapshot_of`, which accepts a left-out field that has \
+         `skip_deserializing`; if the refusal remains, {0}"
+    )]
     NotReadBack(Box<Unfit>),
-    #[error("it is nested too deeply for the stack of a restore; keep long chains in a list")]
+    #[error(
+        "it is nested too deeply for the stack of a restore; keep the old field, and move long chains to a list \
+         in a new field with `raft_rsm::Since`"
+    )]
     TooDeep,
     #[error("no thread could be started to read it back; raise the limit on threads or on memory")]
     NoThread,

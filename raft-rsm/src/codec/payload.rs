@@ -38,8 +38,8 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::sharing::UnusedBytes;
 use crate::codec::budget::{Budget, Exceeded};
-use crate::codec::check::REMEDY;
 use crate::codec::encode::Append;
+use crate::codec::remedy;
 use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits, nanos};
 use crate::versions;
 
@@ -328,6 +328,9 @@ pub(crate) enum PayloadError {
     UnknownKind(u8),
     #[error("a serialized value cannot be read: {0}")]
     Command(String),
+    /// The value has a type that postcard cannot carry.
+    #[error("a serialized value cannot be read: {0}")]
+    NeedsWrapper(String),
     #[error(
         "it needs version {needs} of the state machine, but this node offers only version {own}: start a newer program, or raise the option `version_max`"
     )]
@@ -342,11 +345,41 @@ pub(crate) enum PayloadError {
 }
 
 impl PayloadError {
-    /// Returns the text of this error for a value of the user's types.
-    pub(crate) fn with_remedy(&self) -> String {
-        match matches!(self, PayloadError::Command(_)) {
-            true => format!("{self}; {REMEDY}"),
-            false => self.to_string(),
+    /// Returns the text of this error for a value that this process has serialized.
+    pub(crate) fn for_own_value(&self) -> String {
+        self.with_remedy(remedy::OWN_BYTES)
+    }
+
+    /// Returns the text of this error for a request or a result from another process.
+    pub(crate) fn for_received_value(&self) -> String {
+        self.with_remedy(remedy::RECEIVED)
+    }
+
+    /// Returns the text of this error for a log entry.
+    pub(crate) fn for_stored_value(&self) -> String {
+        self.with_remedy(remedy::STORED)
+    }
+
+    #[cold]
+    fn with_remedy(&self, if_types_differ: &str) -> String {
+        match self {
+            PayloadError::Command(_) => format!("{self}; {if_types_differ}"),
+            PayloadError::NeedsWrapper(_) => format!("{self}; {}", remedy::WRAP),
+            PayloadError::TooShort(_)
+            | PayloadError::TooLong(_)
+            | PayloadError::UnknownKind(_)
+            | PayloadError::TooNew { .. }
+            | PayloadError::LibraryTooNew(_)
+            | PayloadError::Exceeded(_) => self.to_string(),
+        }
+    }
+
+    #[cold]
+    fn of_decoding(error: &postcard::Error, budget: &Budget, type_name: &str) -> PayloadError {
+        let problem = budget.explain(error, type_name);
+        match *error == postcard::Error::WontImplement {
+            true => PayloadError::NeedsWrapper(problem),
+            false => PayloadError::Command(problem),
         }
     }
 }
@@ -444,7 +477,7 @@ pub(crate) fn decode_limited<C: DeserializeOwned>(
     if let Some(exceeded) = budget.exceeded() {
         return Err(PayloadError::Exceeded(exceeded));
     }
-    let explain = |error| PayloadError::Command(budget.explain(&error, std::any::type_name::<C>()));
+    let explain = |error| PayloadError::of_decoding(&error, budget, std::any::type_name::<C>());
     let value = value.map_err(explain)?;
     whole(postcard.finalize().map(|rest| (value, rest)))
 }

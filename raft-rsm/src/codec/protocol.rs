@@ -538,7 +538,7 @@ pub(crate) fn read_answer<T: DeserializeOwned>(
     body: &[u8],
 ) -> Result<T, ProtocolError> {
     let value = decode_limited(version, body, &Budget::for_answer(body.len()));
-    value.map_err(|error| ProtocolError::Body(error.with_remedy()))
+    value.map_err(|error| ProtocolError::Body(error.for_received_value()))
 }
 
 /// The version that a successful answer is encoded in, and the answer's body.

@@ -6,6 +6,7 @@ mod pipe;
 use std::any::type_name;
 use std::error::Error;
 use std::io::{self, BufReader, Read, Write};
+use std::sync::Once;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,6 +15,7 @@ use self::flavors::{Blocks, Reader, Writer};
 use self::pipe::read_while_writing;
 use super::budget::Budget;
 use super::check::{RoundTrip, Survey, Unfit, check_with};
+use super::remedy::{STORED, UNCHECKED_IMAGE};
 use super::self_describing::keeping_order;
 use crate::panics::catch;
 use crate::{SnapshotView, versions};
@@ -69,22 +71,35 @@ where
     })
 }
 
-/// Like [`checked_snapshot_of`], and with the same image, but without reading the image back.
+/// **Dangerous: can lose all data.** Use [`checked_snapshot_of`], which writes the same image and reads it back.
 ///
-/// **This function can lose your data.** If the state contains a type that postcard writes but cannot read,
-/// such as `serde_json::Value` or `rust_decimal::Decimal`, the snapshot replaces the log, and no node can start
-/// from it. A variant after one with `#[serde(skip)]` is restored as another variant. The view refuses only
-/// what it notices while it writes: `flatten`, and a field that `skip_serializing_if` has left out.
+/// If the state contains a type that postcard writes but cannot read, such as `serde_json::Value` or
+/// `rust_decimal::Decimal`, the snapshot replaces the log, and no node can start from it. A variant after one
+/// with `#[serde(skip)]` is restored as another variant. The view refuses only what it notices while it writes:
+/// `flatten`, and a field that `skip_serializing_if` has left out.
 ///
-/// So use [`checked_snapshot_of`], unless `T` cannot implement `Deserialize`, or the node has no memory for
-/// another copy of the state.
+/// So call this function only if `T` cannot implement `Deserialize`, or the node has no memory for another copy
+/// of the state. The first call in a process logs a warning. When you replace the call,
+/// [check the stored snapshot](crate::guide::types#the-way-out) before you restart any node.
 #[must_use]
 pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn SnapshotView> {
+    warn_of_unchecked_snapshot(type_name::<T>());
     let state = state.clone();
     Box::new(move |image: &mut dyn Write| {
         Survey::check_unread(&state).map_err(refusal::<T>)?;
         write(&state, image)
     })
+}
+
+fn warn_of_unchecked_snapshot(state_type: &str) {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        tracing::warn!(
+            state_type,
+            "`snapshot_of` can lose all data, because it does not read its image back; use \
+             `checked_snapshot_of`, and check a backup as docs/types.md shows before you restart any node"
+        );
+    });
 }
 
 /// Implements [`StateMachine::restore`](crate::StateMachine::restore): replaces `state` with the state
@@ -97,13 +112,38 @@ pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn 
 /// # Errors
 /// The image cannot be read, or does not contain exactly one `T`. `state` is unchanged then.
 pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) -> io::Result<()> {
-    let decoded =
-        read(image, |postcard| T::deserialize(postcard).map_err(|error| error.to_string()))?;
-    *state = decoded.map_err(|problem| {
-        let text = format!("the image does not hold a `{}`: {problem}", type_name::<T>());
-        io::Error::new(io::ErrorKind::InvalidData, text)
-    })?;
+    let decoded = read(image, |postcard| T::deserialize(postcard))?;
+    *state = decoded.map_err(|error| error.for_restore(type_name::<T>()))?;
     Ok(())
+}
+
+/// Why an image does not contain exactly one state.
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum ContentError {
+    #[error(transparent)]
+    Decoding(postcard::Error),
+    #[error("more bytes follow the state")]
+    TooLong,
+}
+
+impl ContentError {
+    fn needs_wrapper(&self) -> bool {
+        *self == ContentError::Decoding(postcard::Error::WontImplement)
+    }
+
+    fn for_restore(&self, state_type: &str) -> io::Error {
+        let remedy = if self.needs_wrapper() { UNCHECKED_IMAGE } else { STORED };
+        let text = format!("the image does not hold a `{state_type}`: {self}; {remedy}");
+        io::Error::new(io::ErrorKind::InvalidData, text)
+    }
+
+    fn for_read_back(&self, budget: &Budget, state_type: &str) -> Unfit {
+        let problem = match self {
+            ContentError::Decoding(error) => budget.explain(error, state_type),
+            ContentError::TooLong => self.to_string(),
+        };
+        if self.needs_wrapper() { Unfit::Failed(problem) } else { Unfit::Unreadable(problem) }
+    }
 }
 
 /// The error with which a view refuses its state. Unlike other errors of a view, it does not stop the node.
@@ -157,19 +197,19 @@ fn write_and_read<T: Serialize, R: Send>(
 }
 
 fn read_back<T: DeserializeOwned>(image: &mut dyn Read, budget: &Budget) -> Result<T, Unfit> {
-    let explain = |error| budget.explain(&error, type_name::<T>());
-    let decoded = read(image, |postcard| T::deserialize(budget.limit(postcard)).map_err(explain));
+    let decoded = read(image, |postcard| T::deserialize(budget.limit(postcard)));
     if budget.exceeded().is_some() {
         return Err(Unfit::TooDeep);
     }
-    decoded.unwrap_or_else(|error| Err(error.to_string())).map_err(Unfit::Failed)
+    let decoded = decoded.map_err(|error| Unfit::Failed(error.to_string()))?;
+    decoded.map_err(|error| error.for_read_back(budget, type_name::<T>()))
 }
 
 /// Decodes a whole image. The outer error comes from `image` itself, and the inner error from its content.
 fn read<T>(
     image: &mut dyn Read,
-    decode: impl for<'de> FnOnce(&mut postcard::Deserializer<'de, Reader<'de>>) -> Result<T, String>,
-) -> io::Result<Result<T, String>> {
+    decode: impl for<'de> FnOnce(&mut postcard::Deserializer<'de, Reader<'de>>) -> postcard::Result<T>,
+) -> io::Result<Result<T, ContentError>> {
     let mut image = BufReader::new(image);
     let mut failed = None;
     let mut blocks = Blocks::default();
@@ -179,9 +219,9 @@ fn read<T>(
         &mut blocks,
     )));
     if decoded.is_ok() && image.bytes().next().transpose()?.is_some() {
-        return Ok(Err("more bytes follow the state".to_owned()));
+        return Ok(Err(ContentError::TooLong));
     }
-    failed.map_or(Ok(decoded), Err)
+    failed.map_or(Ok(decoded.map_err(ContentError::Decoding)), Err)
 }
 
 #[cfg(test)]

@@ -12,12 +12,12 @@ use futures::FutureExt;
 use super::groups::{Groups, upload};
 use super::protocol::{self, Answer, LISTED_MAX, Outcome, Request};
 use super::{GroupError, GroupId, HostStatus, NO_NAME};
-use crate::codec::check::REMEDY;
 use crate::codec::protocol::{
     BackupRequest, Failure, Kind, decode_versioned, encode_response, is_for_machine, read_request,
     split_service,
 };
 use crate::codec::refusal::NO_GROUP;
+use crate::codec::remedy::{RECEIVED, WRAP};
 use crate::replica::backups::BackupContext;
 use crate::runtime::within;
 use crate::sync::lock;
@@ -91,8 +91,9 @@ impl Server {
                 // name retries without the name, and this may be such a retry. If the retry got any other
                 // answer, the client would mistake this host for an older release that cannot read state
                 // machine names, and would omit the name from then on.
-                let problem =
-                    format!("its types differ from those of the group, or {NO_NAME}; {REMEDY}");
+                let problem = format!(
+                    "its types differ from those of the group, or {NO_NAME}; {RECEIVED}; {WRAP}"
+                );
                 reply.send(encode_response::<()>(Err(Failure::Unreadable { problem })));
             }
             Request::Replica(group) if !reply.take_share(group) => {

@@ -450,7 +450,7 @@ impl<M: StateMachine> MachineGate<M> {
                 // A command or query that a newer version has added is an unknown variant here.
                 ProtocolError::TooNew { own }.into()
             } else {
-                ProtocolError::Body(error.with_remedy()).into()
+                ProtocolError::Body(error.for_received_value()).into()
             }
         })
     }

@@ -463,7 +463,7 @@ fn encode<M: StateMachine>(
             Err(ProposeError::NotAdmitted { problem: limit.to_string() })
         }
         Err(error) => Err(ProposeError::Serialize {
-            problem: format!("the serialized command cannot be decoded: {}", error.with_remedy()),
+            problem: format!("the serialized command cannot be decoded: {}", error.for_own_value()),
         }),
     }
 }

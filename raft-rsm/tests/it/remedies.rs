@@ -6,6 +6,7 @@ mod databases;
 mod hosts;
 #[cfg(feature = "redb")]
 mod own_storage;
+mod types;
 
 use std::fs;
 use std::path::Path;

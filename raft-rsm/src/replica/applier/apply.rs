@@ -177,8 +177,12 @@ impl Applier {
             Payload::Command(bytes) => bytes,
             Payload::Empty | Payload::Configuration(_) => return Ok(()),
         };
-        let unreadable = |error| StopReason::Unreadable {
-            problem: format!("entry {} is committed but cannot be read: {error}", entry.id),
+        let unreadable = |error: PayloadError| StopReason::Unreadable {
+            problem: format!(
+                "entry {} is committed but cannot be read: {}",
+                entry.id,
+                error.for_stored_value()
+            ),
         };
         let payload = payload::Payload::decode(bytes).map_err(unreadable)?;
         let mut activated = 0;

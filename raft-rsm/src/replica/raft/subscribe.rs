@@ -79,7 +79,7 @@ impl<M: StateMachine> Raft<M> {
         };
         let query =
             catch(DECODING, read).map_err(|problem| failed(&self.handle.failed(problem)))?;
-        let (query, len_bytes) = query.map_err(|error| failed(&error.with_remedy()))?;
+        let (query, len_bytes) = query.map_err(|error| failed(&error.for_own_value()))?;
         let request = |respond| Request::Query {
             query: Value::new(query),
             consistency: Consistency::Linearizable,
