@@ -6,8 +6,13 @@
 //! delete nor add replicas, so there it is enough that each of its groups has moved.
 //!
 //! An operator may also drain hosts in turn, for maintenance, so that only a drained host is left as a target. A
-//! drain then uses that host again, but only for a minority of a group's voters. So the group survives if the
-//! operator wipes that host after all.
+//! drain then *reuses* that host, and warns. This ends the mark, so later drains treat the host like any other.
+//! Three rules limit the reuse:
+//!
+//! - The host was marked and empty in the call's first search, so its own drain had nothing left to move.
+//! - The call gives it only a minority of a group's voters.
+//! - Each group of that search has a target. Otherwise the call would end the mark and fail, and its repetition
+//!   would move the refused group there, even the only copy.
 //!
 //! After a successful drain, the operator wipes the host. Suppose that only the link from the client to this
 //! host has failed, and that the host has the only replica of some group. No other host knows this group, so
@@ -49,19 +54,40 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 /// keeps adding groups to the drained hosts, and the call fails.
 const SEARCHES_MAX: usize = 8;
 
-/// The pause before a drained host is used again. Its own drain may have just emptied it, and would fail if its
-/// last search found new replicas there.
-const REUSE_AFTER: Duration = Duration::from_secs(1);
-
 /// The hosts that no drain is emptying. Each host's [`HostStatus::replicas`] also counts the
 /// replicas that the drain plans to move to that host.
 type Targets = BTreeMap<NodeId, HostStatus>;
 
+/// Where the groups of one search may go.
+struct Plan {
+    targets: Targets,
+    /// The targets whose mark this call may still end. If a host is marked again later, another drain wants it empty.
+    reusable: BTreeSet<NodeId>,
+}
+
+impl Plan {
+    fn new(
+        mut targets: Targets,
+        groups: &BTreeMap<GroupId, GroupStatus>,
+        drained: &[NodeId],
+        may_reuse: bool,
+    ) -> Plan {
+        let mut trial = targets.clone();
+        let has_target = |group| choose(group, &Replicas::new(), drained, &mut trial).is_ok();
+        if !may_reuse || !groups.values().all(has_target) {
+            targets.retain(|_, it| !it.details.is_drained);
+        }
+        let reusable =
+            targets.values().filter(|it| it.details.is_drained).map(|it| it.id).collect();
+        Plan { targets, reusable }
+    }
+}
+
 /// The result of one search, in which the client asks all hosts for their replicas.
 #[derive(Default)]
 struct Search {
-    /// The groups with a member or a replica on a drained host.
-    affected: BTreeSet<GroupId>,
+    /// The groups with a member or a replica on a drained host, each with its most advanced replica.
+    affected: BTreeMap<GroupId, GroupStatus>,
     /// Those of `affected` with a replica on a drained host that could delete it.
     remaining: BTreeSet<GroupId>,
     targets: Targets,
@@ -75,6 +101,14 @@ struct Search {
     error: Option<GroupError>,
 }
 
+impl Search {
+    fn add_affected(&mut self, replica: GroupStatus) {
+        if self.affected.get(&replica.id).is_none_or(|known| known.last < replica.last) {
+            self.affected.insert(replica.id, replica);
+        }
+    }
+}
+
 impl HostClient {
     /// Moves all groups away from these hosts, which need not be up. A remaining host can receive a replica
     /// if it is healthy, has the group's state machine, and has enough capacity. Each replica goes to the
@@ -84,7 +118,8 @@ impl HostClient {
     /// The call first marks the hosts as drained, even if it fails later. It succeeds only after it has seen that
     /// no group needs these hosts. Later drains avoid such a host, until its directory is emptied or
     /// [`HostClient::place`] names it. But if no other host can take a replica, they use an empty drained host
-    /// for a minority of the group's voters, which ends its mark.
+    /// for a minority of the group's voters, provided that all their groups can then move. This logs a warning and
+    /// ends the mark, so drain that host again before you empty it.
     ///
     /// A drained host is considered down if it does not answer for 10 seconds (or for the deadline, if that
     /// is shorter), and no other host is in contact with it. The call cannot find a group whose hosts are all
@@ -112,7 +147,7 @@ impl HostClient {
         let mut silent_since = BTreeMap::new();
         let mut tried: BTreeSet<GroupId> = BTreeSet::new();
         let mut moves = 0;
-        for _ in 0..SEARCHES_MAX {
+        for round in 0..SEARCHES_MAX {
             let Search { affected, remaining, targets, witnesses, unlisted, mut silent, error } =
                 self.search(hosts).await?;
             let now = self.runtime.now();
@@ -122,12 +157,13 @@ impl HostClient {
             }
             // Another operation may have brought a group back since this call has moved it.
             let is_due = |id: &GroupId| remaining.contains(id) || !tried.contains(id);
-            let new = Vec::from_iter(affected.into_iter().filter(is_due));
+            let new = Vec::from_iter(affected.keys().copied().filter(is_due));
             moves += new.len();
             tried.extend(new.iter().copied());
             if !new.is_empty() {
                 let report = |moved: &_| progress(moved, moves);
-                let moved = self.move_all(new, hosts, targets, report).await;
+                let plan = Plan::new(targets, &affected, hosts, round == 0 && error.is_none());
+                let moved = self.move_all(new, hosts, plan, report).await;
                 // An error from the search takes precedence over an error from a move. The search's error is
                 // not returned earlier, so that the groups that were found still get moved.
                 error.map_or(moved, Err)?;
@@ -193,8 +229,8 @@ impl HostClient {
             self.hosts.send(host.id, encode(&Request::Drain, &[]), self.options.deadline).await?;
         }
         let visit = |it: GroupStatus| {
-            search.affected.insert(it.id);
             search.remaining.extend((!host.hangs).then_some(it.id));
+            search.add_affected(it);
         };
         self.visit_groups(host.id, false, visit).await
     }
@@ -209,8 +245,9 @@ impl HostClient {
         let mut replicas = 0;
         let visit = |it: GroupStatus| {
             replicas += 1;
-            if drained.iter().any(|host| it.configuration.contains(*host)) {
-                search.affected.insert(it.id);
+            let names_drained = drained.iter().any(|host| it.configuration.contains(*host));
+            if names_drained || search.affected.contains_key(&it.id) {
+                search.add_affected(it);
             }
         };
         self.visit_groups(host, true, visit).await?;
@@ -256,10 +293,10 @@ impl HostClient {
         &self,
         mut groups: Vec<GroupId>,
         hosts: &[NodeId],
-        targets: Targets,
+        plan: Plan,
         mut report: impl FnMut(&Result<(), GroupError>),
     ) -> Result<(), GroupError> {
-        let targets = Mutex::new(targets);
+        let plan = Mutex::new(plan);
         let errors = AtomicUsize::new(0);
         // Move the groups in random order. Otherwise each repeated drain would reach `ERRORS_MAX` with the
         // same failing groups, and would never try the others.
@@ -268,7 +305,7 @@ impl HostClient {
         let begun = std::iter::from_fn(|| {
             groups.pop().filter(|_| errors.load(Ordering::Relaxed) < ERRORS_MAX)
         });
-        let moves = stream::iter(begun).map(|id| self.move_away(id, hosts, &targets));
+        let moves = stream::iter(begun).map(|id| self.move_away(id, hosts, &plan));
         let mut moves = moves.buffer_unordered(MOVING_MAX);
         let mut result = Ok(());
         while let Some(moved) = moves.next().await {
@@ -281,23 +318,23 @@ impl HostClient {
         result
     }
 
-    /// Moves each of the group's voters that is on one of the drained `hosts` to one of the `targets`.
+    /// Moves each of the group's voters that is on one of the drained `hosts` to a target of the `plan`.
     fn move_away<'a>(
         &'a self,
         id: GroupId,
         hosts: &'a [NodeId],
-        targets: &'a Mutex<Targets>,
+        plan: &'a Mutex<Plan>,
     ) -> BoxFuture<'a, Result<(), GroupError>> {
         Box::pin(async move {
             // Each attempt plans anew, because another drain may have changed the voters meanwhile.
             let attempt = || async {
                 let (leader, replicas, silent) = self.leader(id).await?;
-                let voters = choose(&replicas[&leader], &replicas, hosts, &mut lock(targets))?;
-                self.reuse_drained(&replicas[&leader], &voters, targets).await?;
+                let voters = choose(&replicas[&leader], &replicas, hosts, &mut lock(plan).targets)?;
+                self.reuse_drained(&replicas[&leader], &voters, plan).await?;
                 let placed =
                     self.try_place(id, (leader, replicas, silent), &voters, Terms::AUTOMATIC).await;
                 if placed.is_err() {
-                    self.drop_drained_targets(&voters, targets).await;
+                    self.drop_drained_targets(&voters, plan).await;
                 }
                 placed
             };
@@ -305,31 +342,32 @@ impl HostClient {
         })
     }
 
-    /// Starts a replica on each of `voters` that was drained before the search, which removes its mark.
+    /// Starts a replica on each of `voters` that is reusable, which ends its mark.
     async fn reuse_drained(
         &self,
         group: &GroupStatus,
         voters: &[NodeId],
-        targets: &Mutex<Targets>,
+        plan: &Mutex<Plan>,
     ) -> Result<(), GroupError> {
         for host in voters {
-            let was_drained = lock(targets).get(host).is_some_and(|it| it.details.is_drained);
-            let is_new = !group.configuration.is_voter(*host);
-            if was_drained && is_new && self.status(*host).await?.details.is_drained {
-                self.runtime.sleep(REUSE_AFTER).await;
+            let is_reusable = lock(plan).reusable.contains(host);
+            if is_reusable && !group.configuration.is_voter(*host) {
                 let terms = Terms { known_voter: group.known_voter(), ..Terms::default() };
                 let join = Change::Join { machine: group.machine.clone(), origin: group.origin };
                 self.change_on(terms, *host, group.id, join).await?;
+                if lock(plan).reusable.remove(host) {
+                    tracing::warn!(%host, "a drained host is used again; drain it once more before you empty it");
+                }
             }
         }
         Ok(())
     }
 
     /// Removes those of `hosts` from the targets that another drain has marked since the search.
-    async fn drop_drained_targets(&self, hosts: &[NodeId], targets: &Mutex<Targets>) {
+    async fn drop_drained_targets(&self, hosts: &[NodeId], plan: &Mutex<Plan>) {
         for host in hosts {
             if self.status(*host).await.is_ok_and(|it| it.details.is_drained) {
-                lock(targets).remove(host);
+                lock(plan).targets.remove(host);
             }
         }
     }

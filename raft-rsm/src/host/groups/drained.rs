@@ -1,11 +1,12 @@
 //! The mark that keeps a drained host empty.
 //!
-//! Invariant: once a host has confirmed the mark, every replica that a drain can make a voter there is already
+//! Invariant: for as long as a host has the mark, every replica that a drain can make a voter there is already
 //! in the host's list. Suppose that two operators drain two hosts at once. Without the mark, each drain would
 //! choose the other host, because it has the fewest replicas, and both operators would then wipe a full host.
 //!
 //! The mark is the label of the reserved id [`GroupId::HOST`]. So it survives a restart, and ends when the
-//! directory is emptied.
+//! directory is emptied. A `Join` that is not automatic ends it too. `place` sends such a `Join`, and so does a
+//! later drain that has no other target, under the rules in `client/drain.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,7 +44,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Like [`Groups::join`], for a client. An operator who names this host removes the mark.
+    /// Like [`Groups::join`], for a client. A request that is not automatic ends the mark.
     pub(super) async fn join_on(
         &self,
         terms: Terms,

@@ -28,11 +28,47 @@ fn hosts_can_be_drained_in_turn() {
     with_groups(4, 3, |world, groups| {
         Box::pin(async move {
             write(world, groups, 1).await;
-            for host in &world.ids {
+            for host in world.ids.iter().chain(&world.ids) {
                 world.patient_client().drain(&[*host]).await.unwrap();
                 assert_eq!(world.host(*host).unwrap().status().replicas, 0);
             }
             assert_counts(world, groups, 1).await;
+        })
+    });
+}
+
+#[test]
+fn drain_with_a_refused_group_reuses_no_host() {
+    with_groups(5, 2, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            client.place(groups[0], &world.ids[1..4]).await.unwrap();
+            client.place(groups[1], &world.ids[1..]).await.unwrap();
+            client.drain(&[ONE]).await.unwrap();
+            // Host 1 could take a voter of the first group, but the second group needs two new hosts.
+            for _ in 0..2 {
+                let drained = client.drain(&[TWO, world.ids[4]]).await;
+                assert!(matches!(drained, Err(GroupError::Refused(_))));
+                let status = world.host(ONE).unwrap().status();
+                assert_eq!((status.replicas, status.details.is_drained), (0, true));
+            }
+        })
+    });
+}
+
+#[test]
+fn two_drains_at_once_do_not_reuse_each_others_host() {
+    with_groups(4, 2, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            client.place(groups[0], &[ONE, world.ids[2], FOUR]).await.unwrap();
+            client.place(groups[1], &world.ids[1..]).await.unwrap();
+            let (first, second) = join(client.drain(&[ONE]), client.drain(&[TWO])).await;
+            for (host, result) in [(ONE, first), (TWO, second)] {
+                let status = world.host(host).unwrap().status();
+                assert!(status.details.is_drained);
+                assert!(result.is_err() || status.replicas == 0);
+            }
         })
     });
 }
