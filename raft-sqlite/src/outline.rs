@@ -84,7 +84,7 @@ impl Outline {
 }
 
 /// SQLite stores the text of a schema as it was given, so an old file may have a comment in another encoding.
-fn text_at(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
+pub(crate) fn text_at(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
     Ok(String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?).into_owned())
 }
 

@@ -34,8 +34,8 @@ pub(crate) fn version_of<M: SqlMachine>(
     migrate: Migrate<'_>,
 ) -> Result<u32, SqlError> {
     let can_migrate_from = |version| migrate(version).map(|it| it.is_some());
-    let fits = fits::<M>(&Outline::of(file)?, migrate)?;
     let named: i64 = file.pragma_query_value(None, "user_version", |row| row.get(0))?;
+    let fits = fits::<M>(&Outline::of(file)?, named, migrate)?;
     let named = fits.iter().find(|fit| i64::from(fit.version) == named);
     let nearest = fits.iter().map(Fit::distance).min();
     let best = Vec::from_iter(fits.iter().filter(|fit| Some(fit.distance()) == nearest));
@@ -67,10 +67,16 @@ pub(crate) fn version_of<M: SqlMachine>(
     Ok(fit.version)
 }
 
-/// Returns the versions that fit. Fails if there is none.
-fn fits<M: SqlMachine>(own: &Outline, migrate: Migrate<'_>) -> Result<Vec<Fit>, SqlError> {
+/// Returns the versions that fit. Fails if there is none. `named` is the file's `user_version`.
+fn fits<M: SqlMachine>(
+    own: &Outline,
+    named: i64,
+    migrate: Migrate<'_>,
+) -> Result<Vec<Fit>, SqlError> {
     let mut fits = Vec::new();
     let mut without_keys = Vec::new();
+    // The named version and its missing keys, if the file lacks nothing else of it.
+    let mut claimed = None;
     let mut latest_keys = BTreeSet::new();
     // The version that lacks the fewest required facts, and those facts.
     let mut nearest: Option<(u32, Vec<String>)> = None;
@@ -81,6 +87,9 @@ fn fits<M: SqlMachine>(own: &Outline, migrate: Migrate<'_>) -> Result<Vec<Fit>, 
             let lacked = Vec::from_iter(wanted.details.difference(&own.details).cloned());
             let required = own.required.difference(&wanted.required).count();
             let details = own.details.difference(&wanted.details).count();
+            if i64::from(version) == named && !missing.is_empty() {
+                claimed = Some((version, missing.clone()));
+            }
             let list = if missing.is_empty() { &mut fits } else { &mut without_keys };
             list.push(Fit { version, lacked, further: (required, details) });
         }
@@ -90,6 +99,11 @@ fn fits<M: SqlMachine>(own: &Outline, migrate: Migrate<'_>) -> Result<Vec<Fit>, 
         latest_keys = wanted.keys;
         Ok(())
     })?;
+    // The file says that it has had these migrations, so an earlier version would run one of them twice.
+    if let Some((version, _)) = &claimed {
+        fits.retain(|fit| fit.version > *version);
+        without_keys.retain(|fit| fit.version == *version);
+    }
     // A missing key does no harm if a later migration rebuilds or drops its table.
     if fits.is_empty() {
         for fit in without_keys {
@@ -98,7 +112,7 @@ fn fits<M: SqlMachine>(own: &Outline, migrate: Migrate<'_>) -> Result<Vec<Fit>, 
             }
         }
     }
-    match nearest.filter(|_| fits.is_empty()) {
+    match claimed.or(nearest).filter(|_| fits.is_empty()) {
         None => Ok(fits),
         Some((version, missing)) => Err(SqlError::new(format!(
             "it has the schema of no version of this service; for version {version}, it lacks the {}",

@@ -192,3 +192,19 @@ fn file_may_lack_a_key_that_a_later_migration_adds() {
     create(&dir.path().join("old.db"), "CREATE TABLE prices (item)");
     assert_eq!(round_trip::<Shop>(&dir.path().join("old.db"), "PRAGMA user_version"), "1");
 }
+
+#[test]
+fn file_without_a_key_does_not_pass_as_an_earlier_version() {
+    schema!(Shop: "CREATE TABLE prices (item UNIQUE, price)", "
+        CREATE TABLE cents (item UNIQUE, price, UNIQUE (item, price));
+        INSERT INTO cents SELECT item, 100 * price FROM prices;
+        DROP TABLE prices;
+        ALTER TABLE cents RENAME TO prices");
+    for item in ["item", "item UNIQUE"] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("old.db");
+        create(&file, &format!("CREATE TABLE prices ({item}, price); PRAGMA user_version = 2"));
+        let error = import::<Shop>(&file, &dir.path().join("backup")).unwrap_err().to_string();
+        assert!(error.contains("for version 2, it lacks the unique key"), "{error}");
+    }
+}

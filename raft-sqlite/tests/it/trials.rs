@@ -52,6 +52,9 @@ fn trial_changes_nothing_and_names_the_failed_statement() {
 
 #[test]
 fn upgrade_that_breaks_a_write_fails_its_trial() {
+    migrations!(Tokens: NOTES, "CREATE TRIGGER token AFTER INSERT ON notes BEGIN SELECT random(); END");
+    assert!(trial::<Tokens>(true).unwrap_err().contains("an insert into notes can fail: random()"));
+    assert_eq!(trial::<Tokens>(false), Ok(()));
     migrations!(Broken: NOTES, "CREATE TRIGGER copy AFTER INSERT ON notes BEGIN DELETE FROM gone; END");
     assert!(
         trial::<Broken>(true).unwrap_err().contains("an insert into notes can fail: no such table")
@@ -63,6 +66,10 @@ fn upgrade_that_breaks_a_write_fails_its_trial() {
 fn refused_function_that_commands_can_avoid_passes_a_trial() {
     migrations!(Tokens: NOTES, "CREATE TRIGGER token AFTER INSERT ON notes WHEN new.text IS NULL BEGIN SELECT random(); END");
     assert_eq!(trial::<Tokens>(true), Ok(()));
+    migrations!(Lazy: NOTES, "CREATE TRIGGER token AFTER INSERT ON notes BEGIN SELECT coalesce(new.text, random()); END");
+    assert_eq!(trial::<Lazy>(true), Ok(()));
+    migrations!(Skipped: NOTES, "CREATE TRIGGER token AFTER INSERT ON notes BEGIN SELECT RAISE(IGNORE) WHERE new.id; SELECT random(); END");
+    assert_eq!(trial::<Skipped>(true), Ok(()));
     migrations!(Known: NOTES, "DROP TABLE notes; CREATE TABLE notes (id, text DEFAULT (random()))");
     assert_eq!(trial::<Known>(true), Ok(()));
     migrations!(Added: NOTES, "DROP TABLE notes; CREATE TABLE notes (id, token DEFAULT (random()))");
