@@ -68,7 +68,8 @@ itself.
 
 Exit code 0 means that the printed node has won its election. If --to names the present leader, a majority of the voters \
 has confirmed that it still leads. If too few voters can be reached until --timeout, the leader's report that a majority \
-answers it suffices, with a warning. Other problems of the cluster are warnings. The exit code is 1 if the transfer failed: \
+answers it suffices, with a warning. The command then watches the leader for at least 5 seconds, even beyond --timeout. \
+Other problems of the cluster are warnings. The exit code is 1 if the transfer failed: \
 no suitable voter can serve, the old leader remains, or another node than --to leads.")]
 pub(super) struct TransferArgs {
     #[command(flatten)]

@@ -264,6 +264,35 @@ fn leader_vouches_only_for_voters_that_cannot_be_asked() {
 }
 
 #[test]
+fn voter_with_another_incarnation_supports_no_leader() {
+    let mut survey = healthy(&template(), 2);
+    let voter = |it: &Status| Member::of_incarnation(it.id, it.incarnation, "a:1");
+    let voters = [voter(survey.at(1)), voter(survey.at(2))];
+    survey.at(1).configuration = Configuration::of_members(voters, [], []);
+    assert!(recheck::leader_in_contact(&survey.statuses).is_some());
+    survey.at(2).incarnation.0 ^= 8;
+    assert!(recheck::leader_in_contact(&survey.statuses).is_none());
+}
+
+#[test]
+fn claim_needs_a_new_commit_or_a_lasting_term() {
+    let mut survey = healthy(&template(), 3);
+    let leader = survey.at(1);
+    let start = std::time::Instant::now();
+    let later = start + Duration::from_secs(5);
+    let claim = recheck::Claim::of(leader, None, start);
+    leader.commit = leader.last.index;
+    assert!(!claim.is_proven_by(leader) && !claim.has_lasted(start));
+    leader.last.index = leader.last.index.next();
+    leader.commit = leader.last.index;
+    let claim = recheck::Claim::of(leader, Some(claim), later);
+    assert!(claim.is_proven_by(leader) && claim.has_lasted(later));
+    leader.term.0 += 1;
+    let claim = recheck::Claim::of(leader, Some(claim), later);
+    assert!(!claim.is_proven_by(leader) && !claim.has_lasted(later));
+}
+
+#[test]
 fn refused_transfer_names_the_impairment_of_its_target() {
     let mut survey = healthy(&template(), 3);
     survey.impair(Impairment::Restoring);
