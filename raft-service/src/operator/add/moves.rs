@@ -5,10 +5,12 @@
 //! has lost its disk could not rejoin. From the operator's machine, this looks exactly like a move of all nodes: only
 //! the listed addresses answer, and the cluster is healthy. So the members dial both addresses themselves.
 
-use std::net::IpAddr;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
 
 use futures::future::{join, join_all};
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
+use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::IDENTIFY_TIMEOUT;
@@ -55,7 +57,8 @@ struct Evidence {
     recorded: Reached,
     listed: Reached,
     operator_reaches_recorded: bool,
-    /// Whether the operator reaches another member at its recorded address, and so shares the nodes' network.
+    /// Whether the operator shares the nodes' network: it reaches another member at its recorded address, or sees
+    /// that this member [`has_left_its_port`].
     operator_is_inside: bool,
     /// Whether the listed address is a loopback address, and the recorded one is not.
     becomes_local: bool,
@@ -103,9 +106,12 @@ pub(super) async fn judge(
     let by_members =
         join(Reached::ask(client, members, &recorded), Reached::ask(client, members, listed));
     let becomes_local = is_loopback(&listed.address) && !is_loopback(&member.address);
+    let port_check = has_left_its_port(&member.address, &listed.address);
     let ((operator_reaches_recorded, peers), (recorded, listed)) =
         join(by_operator, by_members).await;
-    let operator_is_inside = peers.contains(&true);
+    let lacks_evidence = recorded.by_cluster().is_none() && !operator_reaches_recorded;
+    let operator_is_inside = peers.contains(&true)
+        || (lacks_evidence && timeout(IDENTIFY_TIMEOUT, port_check).await == Ok(true));
     Evidence { recorded, listed, operator_reaches_recorded, operator_is_inside, becomes_local }
         .verdict()
 }
@@ -116,6 +122,33 @@ async fn operator_reaches(client: &Client, member: &Member) -> bool {
         member.is(found.node, found.incarnation)
             && connector.cluster_id().is_none_or(|it| it == found.cluster)
     })
+}
+
+/// Returns whether both addresses are on one machine, and that machine refuses connections to the recorded port.
+/// Silence is no evidence, because a firewall may hide that port from the operator.
+async fn has_left_its_port(recorded: &str, listed: &str) -> bool {
+    if crate::streams::current().is_some() {
+        return false;
+    }
+    let (Ok(old), Ok(new)) = join(lookup_host(recorded), lookup_host(listed)).await else {
+        return false;
+    };
+    let old = Vec::from_iter(old);
+    is_same_machine(&old, &Vec::from_iter(new)) && is_closed(&old).await
+}
+
+/// A loopback address does not count, because it means different machines to the operator and to the node.
+fn is_same_machine(old: &[SocketAddr], new: &[SocketAddr]) -> bool {
+    let is_shared = |ip: IpAddr| {
+        !ip.to_canonical().is_loopback()
+            && !ip.is_unspecified()
+            && old.iter().any(|it| it.ip() == ip)
+    };
+    !new.is_empty() && new.iter().map(SocketAddr::ip).all(is_shared)
+}
+
+async fn is_closed(port: &[SocketAddr]) -> bool {
+    TcpStream::connect(port).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 fn is_loopback(address: &str) -> bool {
@@ -161,6 +194,24 @@ mod tests {
         let alone = outside(Reached { by_peer: None, ..NO }, Reached { by_peer: None, ..YES });
         assert_eq!(alone.verdict(), Verdict::Moved);
         assert_eq!(Evidence { becomes_local: true, ..alone }.verdict(), Verdict::Unknown);
+    }
+
+    #[test]
+    fn only_an_equal_network_address_is_the_same_machine() {
+        let is_same = |old: &str, new: &str| {
+            is_same_machine(&[old.parse().unwrap()], &[new.parse().unwrap()])
+        };
+        assert!(is_same("192.0.2.1:1", "192.0.2.1:2"));
+        assert!(!is_same("192.0.2.1:1", "192.0.2.2:1"));
+        assert!(!is_same("127.0.0.1:1", "127.0.0.1:2"));
+    }
+
+    #[tokio::test]
+    async fn port_is_closed_only_without_a_listener() {
+        let address: SocketAddr = test_support::free_address().parse().unwrap();
+        assert!(is_closed(&[address]).await);
+        let _listener = std::net::TcpListener::bind(address).unwrap();
+        assert!(!is_closed(&[address]).await);
     }
 
     #[test]
