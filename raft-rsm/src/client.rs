@@ -436,7 +436,7 @@ impl<M: StateMachine> Client<M> {
     ///
     /// # Errors
     /// `node` did not answer, or cannot tell. For example, it runs a release up to 0.1.4, or has no connector
-    /// with [`Connector::identify`].
+    /// with [`Connector::identify`]. The call always fails for a group on a host.
     pub async fn reaches(&self, node: NodeId, member: &Member) -> Result<bool, ClientError> {
         let timeout = self.router.call_timeout().saturating_add(protocol::REACH_WAIT);
         self.router.ask_node(node, encode(Kind::Reach, member)?, timeout).await

@@ -38,6 +38,10 @@ pub(crate) const NO_TLS: &str =
     "closed the connection at the start of TLS; the node has no TLS, or is overloaded";
 /// Separates a node's address from the reason that the node has given for refusing a handshake.
 pub(crate) const REFUSED: &str = "refused the connection: ";
+/// The prefix of the reason when the caller's own process lacks the resources for a connection.
+pub(crate) const NO_SOCKET: &str = "this process cannot open a socket: ";
+/// The whole reason when the caller's own connector has stopped.
+pub(crate) const CONNECTOR_STOPS: &str = "the connection is shutting down on this side";
 /// Says that the received bytes belong to another protocol.
 pub(crate) const NO_FRAME: &str = "does not start with a frame header";
 /// The complete error text that the default implementation of
@@ -119,6 +123,11 @@ pub(crate) fn is_lasting_refusal(text: &str) -> bool {
     (text.contains(REFUSED) && !passes)
         || Symptom::TlsRefusal.is_in(text)
         || Symptom::OtherProtocol.is_in(text)
+}
+
+/// Returns whether a dial has failed within the caller's process, and so says nothing about the address.
+pub(crate) fn is_local_failure(reason: &str) -> bool {
+    reason.starts_with(NO_SOCKET) || reason == CONNECTOR_STOPS
 }
 
 /// The error that a node has sent as a `Failure::NotAdmitted`.

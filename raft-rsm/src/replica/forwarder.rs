@@ -327,7 +327,7 @@ impl<T> Forward<'_, T> {
         timeout: Duration,
     ) -> Result<T, Miss> {
         let not_leader = || Miss::Failed(ProposeError::NotLeader { leader: Some(leader) });
-        let connector = self.connector().ok_or_else(not_leader)?;
+        let connector = connector_of(self.handle).ok_or_else(not_leader)?;
         if is_retry {
             update_addresses(self.handle, &*connector, leader);
         }
@@ -384,11 +384,12 @@ impl<T> Forward<'_, T> {
             None => Uncertain::NoAnswer,
         }
     }
+}
 
-    fn connector(&self) -> Option<Arc<dyn Connector>> {
-        let given = self.handle.forwarder.connector.get().and_then(Weak::upgrade);
-        given.or_else(|| self.handle.transport()?.connector())
-    }
+/// Returns the connector with which the replica calls other nodes.
+pub(super) fn connector_of(handle: &Handle) -> Option<Arc<dyn Connector>> {
+    let given = handle.forwarder.connector.get().and_then(Weak::upgrade);
+    given.or_else(|| handle.transport()?.connector())
 }
 
 #[cold]

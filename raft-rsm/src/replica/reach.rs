@@ -8,8 +8,9 @@ use std::sync::{Arc, Weak};
 use raft_core::Member;
 
 use crate::codec::protocol::{self, Failure, REACH_WAIT};
-use crate::codec::refusal::Symptom;
+use crate::codec::refusal::{Symptom, is_local_failure};
 use crate::identity::check_any_address;
+use crate::replica::forwarder::connector_of;
 use crate::replica::handle::Handle;
 use crate::transport::{IdentifyError, Reply};
 use crate::{ClusterId, Identity};
@@ -22,9 +23,9 @@ pub(crate) struct Dials(Arc<()>);
 
 impl Dials {
     pub(super) fn serve(&self, member: Member, reply: Reply, handle: &Handle) {
-        let given = handle.forwarder.connector.get().and_then(Weak::upgrade);
-        let connector = given.or_else(|| handle.transport()?.connector());
-        let Some(connector) = connector else { return answer(reply, Err(cannot_dial())) };
+        let Some(connector) = connector_of(handle) else {
+            return answer(reply, Err(cannot_dial()));
+        };
         let Some(runtime) = handle.runtime() else { return answer(reply, Err(Failure::Stopped)) };
         let Some(place) = self.take_place() else { return answer(reply, Err(Failure::Busy)) };
         if check_any_address(&member.address).is_err() {
@@ -57,6 +58,9 @@ fn is_member(
             Ok(is_ours && member.is(found.node, found.incarnation))
         }
         Err(error) if error.is_not_implemented() => Err(cannot_dial()),
+        Err(error) if is_local_failure(&error.reason) => {
+            Err(Failure::NotAdmitted { problem: error.reason })
+        }
         Err(error) if Symptom::Busy.is_in(&error.reason) => Err(Failure::Busy),
         Err(error) => {
             Ok(member.incarnation.is_none() && Symptom::NoDataAt(member.id).is_in(&error.reason))
@@ -70,4 +74,24 @@ fn cannot_dial() -> Failure {
 
 fn answer(reply: Reply, result: Result<bool, Failure>) {
     reply.send(protocol::encode_response(result.as_ref().map_err(Failure::clone)));
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::NodeId;
+
+    use super::*;
+    use crate::codec::refusal::{CONNECTOR_STOPS, NO_SOCKET};
+
+    #[test]
+    fn local_failure_says_nothing_about_the_member() {
+        let after = |reason: &str| {
+            let error = IdentifyError { address: "a:1".to_owned(), reason: reason.to_owned() };
+            is_member(Err(error), &Member::new(NodeId(1), "a:1"), None).ok()
+        };
+        assert_eq!(
+            [CONNECTOR_STOPS, NO_SOCKET, "a:1: refused"].map(after),
+            [None, None, Some(false)]
+        );
+    }
 }

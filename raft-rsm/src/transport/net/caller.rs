@@ -16,7 +16,7 @@ use super::calls::{BeginError, Call, Calls, Outcome};
 use super::context::Context;
 use super::dial::{DialError, Dialled, dial};
 use super::handshake::{Hello, Refusal};
-use crate::codec::refusal::{BUSY, DENIED};
+use crate::codec::refusal::{BUSY, CONNECTOR_STOPS, DENIED, NO_SOCKET};
 use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::CallError;
@@ -168,7 +168,7 @@ impl Caller {
         });
         match within(&*self.context.runtime, deadline, identity).await {
             Some(Ok(identity)) => identity,
-            Some(Err(oneshot::Canceled)) => Err("the connector is shutting down".to_owned()),
+            Some(Err(oneshot::Canceled)) => Err(CONNECTOR_STOPS.to_owned()),
             None => Err("no answer within the deadline".to_owned()),
         }
     }
@@ -323,7 +323,7 @@ impl Caller {
     /// Fails if the network's runtime cannot be created, because the dialling task would then never start.
     fn check_network(&self) -> Result<(), String> {
         let runtime = self.context.network.runtime();
-        runtime.map(drop).map_err(|error| format!("this process cannot open a socket: {error}"))
+        runtime.map(drop).map_err(|error| format!("{NO_SOCKET}{error}"))
     }
 
     /// Fails if `node` has refused a connection recently, and its [`Pause`] has not ended yet.

@@ -6,6 +6,8 @@ use std::{io, iter};
 
 use futures::StreamExt;
 use futures::channel::mpsc;
+#[cfg(unix)]
+use rustix::io::Errno;
 
 use super::batch::WriteBatch;
 use super::connection::Connection;
@@ -16,7 +18,7 @@ use super::reader::{FrameReader, ReadError};
 use super::runs::RunId;
 use super::security::{Cause, MaybeTls, one_line};
 use super::socket::Socket;
-use crate::codec::refusal::{NO_TLS, REFUSED};
+use crate::codec::refusal::{CONNECTOR_STOPS, NO_TLS, REFUSED};
 use crate::runtime::within;
 use crate::{Identity, with_causes};
 
@@ -72,11 +74,19 @@ impl DialError {
     }
 
     fn unreachable(address: &str, error: &io::Error) -> DialError {
-        DialError(Failure::Unreachable, format!("{address}: {}", one_line(&with_causes(error))))
+        let text = format!("{address}: {}", one_line(&with_causes(error)));
+        #[cfg(unix)]
+        if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) {
+            return DialError(
+                Failure::Unreachable,
+                format!("{}{text}", crate::codec::refusal::NO_SOCKET),
+            );
+        }
+        DialError(Failure::Unreachable, text)
     }
 
     fn stopped() -> DialError {
-        DialError(Failure::Other, "the connection is shutting down on this side".to_owned())
+        DialError(Failure::Other, CONNECTOR_STOPS.to_owned())
     }
 
     fn of_handshake(address: &str, error: ReadError) -> DialError {

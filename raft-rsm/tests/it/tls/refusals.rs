@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::Write;
 use std::net::TcpStream;
 
+use raft_rsm::raft_core::Member;
 use raft_rsm::transport::Tls;
 use raft_rsm::{
     Access, Client, ClientError, LogIndex, MembershipChange, NodeId, Principal, block_on,
@@ -222,10 +223,12 @@ fn roles_limit_requests(sockets: Sockets) {
             line,
         );
         not_admitted(client.transfer_leadership(None), line);
+        not_admitted(client.reaches(NodeId(1), &Member::new(NodeId(1), "")), line);
         not_admitted(client.snapshot(NodeId(1), PATIENCE), line);
     }
     block_on(writer.session().propose(&text)).unwrap();
     block_on(operator.propose(&text)).unwrap();
+    assert_eq!(block_on(operator.reaches(NodeId(1), &Member::new(NodeId(1), ""))), Ok(false));
     block_on(operator.snapshot(NodeId(1), PATIENCE)).unwrap();
     assert_eq!(block_on(reader.query(&())), Ok(2));
 
