@@ -37,7 +37,8 @@ authority.json away from all of them. After --renew or --revoke, copy the folder
 within a second. docs/tls.md shows the same with an authority of your own.
 
 Exit code 0 means that each written file was read back, and that each new certificate works with the other files of its \
-folder. So does the certificate of each --client, unless its key was moved away. A run with only --cluster that has nothing \
+folder. So does the certificate of each --client, unless its key is missing, which causes a warning. \
+A run with only --cluster that has nothing \
 to add checks the listed nodes in the same way. Any other folder that does not work causes a warning, unless it is revoked \
 or was moved away."))]
 pub(super) struct CertsArgs {

@@ -155,3 +155,13 @@ fn certs_adds_a_node_beside_folders_that_are_out_of_use() {
     fs::write(site.path("certs/node3/ca.crt"), "").unwrap();
     site.fails(&mut certs(&format!("{three},4=localhost:4")), 0, "node3 cannot be used");
 }
+
+#[test]
+fn certs_warns_if_the_named_client_has_no_key() {
+    let site = Site::new(0);
+    let certs =
+        || site.raftctl("certs --out certs --json --cluster 1=localhost:1 --client bob=read");
+    site.json(&mut certs());
+    fs::remove_file(site.path("certs/bob/tls.key")).unwrap();
+    site.fails(&mut certs(), 0, "bob cannot be used");
+}
