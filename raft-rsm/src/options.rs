@@ -295,10 +295,15 @@ impl Options {
 
     /// Warns of values that are probably mistakes. They are not refused, because some programs work with them.
     /// For example, the only voter of a cluster needs no election timeout.
-    pub(crate) fn warn_of_extremes(&self) {
+    /// `is_new` lets a host leave out the problems that another of its replicas has had.
+    pub(crate) fn warn_of_extremes(&self, is_new: impl Fn(&'static str) -> bool) {
         const YEAR: Duration = Duration::from_secs(366 * 24 * 60 * 60);
         let core = &self.core;
-        let warn = |problem: &str| tracing::warn!(node = %core.id, "{problem}");
+        let warn = |problem: &'static str| {
+            if is_new(problem) {
+                tracing::warn!(node = %core.id, "{problem}");
+            }
+        };
         if core.heartbeat_interval < Duration::from_micros(100) {
             warn("heartbeat_interval is shorter than 0.1 ms, so heartbeats may keep a leader busy");
         }

@@ -344,6 +344,7 @@ impl HostOptions {
                 hosts,
                 machines,
                 options,
+                warned: std::sync::Mutex::default(),
                 listener,
                 probe,
             };

@@ -16,10 +16,10 @@ use raft_rsm::{
     Begin, Client, ClientOptions, Cluster, ClusterId, ConnectOptions, NodeId, Options, Raft,
     Runtime, ServeError, ServeOptions, StopReason, block_on,
 };
-use test_support::{TIME_LIMIT, eventually, free_members, short_or_long};
+use test_support::{TIME_LIMIT, eventually, free_address, free_members, short_or_long};
 
 use crate::hosts::Sum;
-use crate::logs::{has_line, record_logs};
+use crate::logs::{count_lines, has_line, record_logs};
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum Extreme {
@@ -277,10 +277,6 @@ impl Trial {
             }
         }
         self.use_cluster(&client.connect());
-        // A leader waits for its successor for up to an election timeout.
-        if nodes.len() > 1 && self.settings.node.core.election_timeout == Duration::MAX {
-            return;
-        }
         end_of(join_all(nodes.iter().map(Raft::shutdown)));
         for node in nodes {
             assert_eq!(end_of(node.stopped()), StopReason::Shutdown);
@@ -392,6 +388,25 @@ fn node_starts_with_a_doubtful_value_and_warns() {
         }
         end_of(node.shutdown());
     }
+}
+
+#[test]
+fn host_warns_once_of_a_doubtful_value() {
+    // No other test has this id, so it identifies the lines of this test.
+    const HOST: NodeId = NodeId(7411);
+    record_logs();
+    let dir = tempfile::tempdir().unwrap();
+    let cluster: Cluster = format!("{HOST}={}", free_address()).parse().unwrap();
+    let options = HostOptions::new(ClusterId(7), &cluster, HOST, dir.path())
+        .machine(|_| Sum::<0>(0))
+        .options(|_, options| options.batch_delay_max = Duration::MAX);
+    let host = end_of(options.serve()).unwrap();
+    let hosts = ConnectOptions::new(&cluster).connect_hosts();
+    for group in [1, 2].map(GroupId) {
+        eventually("the creation", || end_of(hosts.create::<Sum>(group, &[HOST])).ok());
+    }
+    assert_eq!(count_lines(&["batch_delay_max is ", "node=7411 "]), 1);
+    end_of(host.shutdown());
 }
 
 #[test]

@@ -8,7 +8,7 @@
 mod launch;
 
 use std::any::type_name;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ pub(crate) struct Parts {
     pub(crate) hosts: Arc<Hosts>,
     pub(crate) machines: BTreeMap<&'static str, Factory>,
     pub(crate) options: GroupOptions,
+    /// The problems of `options` that the host has warned of.
+    pub(crate) warned: Mutex<BTreeSet<&'static str>>,
     pub(crate) listener: Option<Listener>,
     pub(crate) probe: Option<Arc<dyn Probe>>,
 }

@@ -53,6 +53,7 @@ impl Starting {
         machine: &dyn Machine,
         runtime: &Arc<dyn Runtime>,
     ) -> Result<Starting, StartError> {
+        options.warn_of_extremes(|_| true);
         let (own_worker, worker) = Worker::new(Arc::clone(runtime));
         let starting = Starting::on_worker(options, machine, runtime, worker, None)?;
         Ok(Starting { own_worker: Some(own_worker), ..starting })
@@ -159,7 +160,6 @@ impl Starting {
         let handle = &self.replica.raft.handle;
         let options = self.options.clone();
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
-        options.warn_of_extremes();
         let (mut restored, lost) = storage.load_partial().await?;
         let own_version = machine.version().min(options.version_max);
         let log = (&mut restored, lost);

@@ -151,6 +151,7 @@ async fn launch(
         };
         let link = HostLink::new(group, Arc::clone(&parts.routes.host));
         let transport = parts.routes.transport_of(Arc::clone(&link));
+        options.warn_of_extremes(|problem| lock(&parts.warned).insert(problem));
         let worker = parts.lanes.next_worker();
         let mut starting =
             Starting::on_worker(options, &*machine, &runtime, worker, Some(OnHost::new(link)))?;

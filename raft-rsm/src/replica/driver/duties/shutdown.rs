@@ -14,6 +14,12 @@ use crate::error::StopReason;
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::state::State;
 
+/// A longer election timeout only serves to prevent elections, and says nothing about the time for a transfer.
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(60 * 60);
+
+/// The wait of a node whose election timeout is above [`ELECTION_TIMEOUT_MAX`].
+const FALLBACK_WAIT: Duration = Duration::from_secs(5);
+
 #[derive(Default)]
 pub(super) struct Shutdown {
     /// The latest time at which the node stops. Set only during a shutdown.
@@ -29,7 +35,8 @@ impl Shutdown {
         let wait = if answers_alone(state, callers) {
             state.options.shutdown_timeout
         } else if transfers || owes_answers || state.is_ahead_of_disk() {
-            state.election_timeout()
+            let timeout = state.election_timeout();
+            if timeout > ELECTION_TIMEOUT_MAX { FALLBACK_WAIT } else { timeout }
         } else {
             return Err(StopReason::Shutdown);
         };
