@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
 mod checked_results;
+mod forwarded_ports;
 mod guides;
 mod hosts;
 mod http;
