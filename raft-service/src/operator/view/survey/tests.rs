@@ -278,7 +278,7 @@ fn voter_with_another_incarnation_supports_no_leader() {
 fn claim_needs_a_new_commit_or_a_lasting_term() {
     let mut survey = healthy(&template(), 3);
     let leader = survey.at(1);
-    let start = std::time::Instant::now();
+    let start = Instant::now();
     let later = start + Duration::from_secs(5);
     let claim = recheck::Claim::of(leader, None, start);
     leader.commit = leader.last.index;
