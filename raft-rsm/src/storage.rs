@@ -21,6 +21,7 @@
 //! | `repair.rs` | removes damaged data, so that the leader can send it again |
 //! | `disaster_recovery.rs` | [`Recovery`] starts a new cluster from the data of one node |
 //! | `inspection.rs` | [`Inspection`] reads the directory of a running node |
+//! | `history.rs` | the dates and the commands of stored entries, for an operator |
 //! | `backup.rs` | copies the directory of a running node |
 //! | `export.rs` | writes the data of another storage as a backup |
 //! | `own.rs` | the data directory of a node with a user-defined storage |
@@ -46,6 +47,7 @@ pub(crate) mod file;
 pub(crate) mod file_check;
 pub mod fs;
 pub(crate) mod group;
+mod history;
 mod incomplete;
 mod inspection;
 pub(crate) mod log_state;
@@ -77,6 +79,7 @@ pub use file::{FileStorage, FileStorageOptions};
 use futures::future::BoxFuture;
 #[doc(hidden)]
 pub use group::GroupStorage;
+pub use history::entry_json;
 pub(crate) use incomplete::INCOMPLETE;
 pub use inspection::{DataFile, Inspection};
 pub use log_state::check_write;

@@ -1,5 +1,5 @@
 //! The operator's commands. They work on any service, because they treat commands and snapshots as bytes.
-//! Only a trial restore and the tools for a database need the service's state machine.
+//! Only `inspect` and the tools for a database use the service's state machine.
 //!
 //! The help of each command says what is true after exit code 0, and the command checks that. It fails only if
 //! its own effect is missing. Other trouble of the cluster is a warning.
@@ -9,6 +9,7 @@
 //! | `status`, `members`, `add`, `leave` | show and change the members, the leader and the snapshots |
 //! | `view` | the state of a cluster as its nodes report it, and the look at it after a command |
 //! | `inspect`, `backup`, `recover` | read, copy and revive data directories |
+//! | `entries` | `inspect --entries` |
 //! | `trial` | `inspect --try-restore` |
 //! | `stopped_host` | `inspect` and `backup` for the directory of a host |
 //! | `group_list`, `backup_set` | the groups on a command line, and a directory with their backups |
@@ -21,6 +22,7 @@ pub(crate) mod backup_set;
 #[cfg_attr(not(feature = "cloud"), path = "operator/no_bucket.rs")]
 mod bucket;
 mod certs;
+mod entries;
 pub(crate) mod group_list;
 mod inspect;
 mod leave;
@@ -90,6 +92,7 @@ impl OperatorCommand {
     /// Sets the state machine into which `inspect --try-restore` restores a backup: see
     /// [`Inspection::try_restore`](raft_rsm::storage::Inspection::try_restore). `make` returns the initial
     /// state, and no other command calls it. Without a machine, the program refuses that option.
+    /// `inspect --entries` uses the type of the machine to show each command as JSON.
     #[must_use]
     pub fn trial_machine<M: StateMachine>(
         self,
@@ -103,8 +106,8 @@ impl OperatorCommand {
         self,
         machines: impl FnOnce() -> Option<Machines>,
     ) -> OperatorCommand {
-        let is_trial = matches!(&self.action, Action::Inspect(args) if args.try_restore);
-        OperatorCommand { machines: Mutex::new(is_trial.then(machines).flatten()), ..self }
+        let is_needed = matches!(&self.action, Action::Inspect(args) if args.uses_machines());
+        OperatorCommand { machines: Mutex::new(is_needed.then(machines).flatten()), ..self }
     }
 
     /// Runs the command on the tokio runtime of the caller, and prints its result.
@@ -145,9 +148,7 @@ impl OperatorCommand {
                 Action::Snapshot(args) => members::snapshot(args).await,
                 Action::Inspect(args) => inspect::inspect(args, machines).await,
                 Action::Backup(args) => backup::backup(&args, tools).await,
-                Action::Restore(args) => {
-                    recover::restore(args, tools.and_then(|it| it.plain)).await
-                }
+                Action::Restore(args) => recover::restore(args, tools).await,
                 Action::Recover(args) => recover::recover(args).await,
                 Action::Certs(args) => certs::certs(&args),
                 Action::Token(args) => token::token(&args, prefix),

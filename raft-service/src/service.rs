@@ -180,6 +180,7 @@ impl Service {
         };
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
         Service::of_node(node, group(MachineCommand::run::<M>), Box::new(tools))
+            .with_machines(Box::new(|| Some(Machines::of_type::<M>(None))))
     }
 
     fn of_node(node: Group, requests: Group, tools: MakeTools) -> Service {
@@ -208,7 +209,8 @@ impl Service {
     /// Returns the program of a [host of many groups](raft_rsm::host). Its command `host` calls `configure`,
     /// which adds the state machines. An option on the command line overrides any value that `configure` sets
     /// with [`HostOptions::options`] or [`HostOptions::groups_max`]. `inspect --try-restore` calls `configure`
-    /// too, and creates a machine for each group that it checks.
+    /// too, and creates a machine for each group that it checks. `inspect --entries` calls it to learn the
+    /// types of the commands.
     ///
     /// The program also has the commands `hosts`, `group`, `drain`, `inspect`, `certs` and `token`. Add your
     /// own client commands with [`Service::commands`] and [`crate::ClientArgs::connect_hosts`].

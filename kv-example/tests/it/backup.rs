@@ -139,6 +139,15 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     assert!(!fs::exists(new).unwrap(), "a failed download leaves no directory");
     assert!(backup().ok().text().contains(&format!("{url}/log/")));
     backup().fails(2, &["choose a new place"]);
+    let snapshot = cluster.status()[0]["snapshot"]["index"].to_string();
+    let until = |index| {
+        run(&["restore", "--from", &url, "--data", &data, "--members", &members, "--until", index])
+    };
+    cluster.lose(1);
+    until("1").fails(2, &["reaches back only", &snapshot]);
+    until(&snapshot).ok();
+    cluster.restart(1);
+    assert_eq!(cluster.run(&["scan", ""]).ok().text().lines().count(), 1);
     cluster.lose(1);
     restore().ok();
     cluster.restart(1);

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
-use raft_core::NodeId;
+use raft_core::{Entry, NodeId};
 use tracing::Instrument;
 
 use self::copy::refuse_copy;
@@ -35,10 +35,12 @@ use crate::runtime::{Job, within};
 use crate::start::sockets::RuntimeKind;
 use crate::start::sockets::{Sockets, retry_while_held};
 use crate::storage::fs::{FileSystem, StdFileSystem};
-use crate::storage::{Env, FileStorageOptions, StorageError};
+use crate::storage::{Env, FileStorageOptions, StorageError, entry_json};
 use crate::sync::Permits;
 use crate::transport::{Streams, TcpLimits, TransportFactory};
 use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
+
+type Decoder = fn(&Entry) -> Option<String>;
 
 /// A starting host waits for its replicas to start before it accepts connections. The time limit for that
 /// wait is this duration times the number of stored replicas: for example, 3 seconds for 10,000.
@@ -67,6 +69,8 @@ pub struct HostOptions {
     storage: FileStorageOptions,
     sockets: Sockets,
     pub(super) machines: Vec<(Option<&'static str>, Factory)>,
+    /// The function [`entry_json`] of each machine, by the machine's name.
+    decoders: BTreeMap<&'static str, Decoder>,
     options: GroupOptions,
     groups_max: usize,
     tail_bytes_max: usize,
@@ -108,6 +112,7 @@ impl HostOptions {
             storage,
             sockets,
             machines,
+            decoders: BTreeMap::new(),
             options,
             groups_max: GROUPS_MAX,
             tail_bytes_max: TAIL_BYTES_MAX,
@@ -127,7 +132,14 @@ impl HostOptions {
         make: impl Fn(GroupId) -> M + Send + Sync + 'static,
     ) -> HostOptions {
         self.machines.push((M::service_name(), Arc::new(move |group| Box::new(make(group)))));
+        self.decoders.extend(M::service_name().map(|name| (name, entry_json::<M> as Decoder)));
         self
+    }
+
+    /// Calls [`entry_json`] for the machine with this name. Returns `None` if there is no such machine.
+    #[must_use]
+    pub fn entry_json(&self, machine: &str, entry: &Entry) -> Option<String> {
+        self.decoders.get(machine)?(entry)
     }
 
     /// Calls `listener` before the host creates a replica, when a replica has started, and when it is
@@ -292,6 +304,7 @@ impl HostOptions {
                 storage,
                 sockets,
                 machines,
+                decoders: _,
                 options,
                 groups_max,
                 tail_bytes_max,

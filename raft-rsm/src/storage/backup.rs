@@ -15,11 +15,13 @@
 //! - `label.rs`: records which of a host's groups a backup was taken from.
 //! - `modes.rs`: sets file permissions, so that a backup is as private as its source.
 //! - `restore.rs`: the directory into which a backup is restored.
+//! - `until.rs`: the part of a backup up to a chosen entry.
 
 pub(super) mod file_list;
 mod label;
 mod modes;
 pub(super) mod restore;
+mod until;
 
 use std::io;
 use std::path::{Component, Path, PathBuf};

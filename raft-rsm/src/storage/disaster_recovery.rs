@@ -5,7 +5,7 @@
 //! committed entries may be lost. So only an operator can start a recovery, while the node is stopped. The
 //! new cluster has a new cluster id, so it rejects the old cluster's nodes if they come back.
 
-mod skip;
+pub(super) mod skip;
 
 use std::fmt;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use raft_core::{
 
 use super::backup::file_list;
 use super::data_dir::{DataDir, FORMER_MAX, LOG, Owner};
-use super::fs::FileSystem;
+use super::fs::{FileSystem, StdFileSystem};
 use super::log_state::LogState;
 use super::scan::Scan;
 use super::wal::{Replay, Wal};
@@ -32,6 +32,8 @@ pub struct Recovery {
     dir: DataDir,
     state: LogState,
     scan: Scan,
+    /// The highest [`crate::Context::index`] of the entries that a restore has left out.
+    used_index: Option<u64>,
     fs: Arc<dyn FileSystem>,
     runtime: Arc<dyn Runtime>,
 }
@@ -89,6 +91,26 @@ impl Recovery {
             .map_err(|_| StorageError::Stopped)?
     }
 
+    /// Opens the directory into which a backup was copied up to the entry `until`.
+    pub(super) fn of_part(
+        dir: PathBuf,
+        until: LogIndex,
+        used_index: u64,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Recovery, StorageError> {
+        let mut recovery = Recovery::open_blocking(dir, Arc::new(StdFileSystem), runtime)?;
+        if let Some(damage) = recovery.scan.damage {
+            return Err(damage);
+        }
+        if recovery.last().index != until {
+            let problem =
+                format!("the copy does not end with entry {until}; run the restore again");
+            return Err(StorageError::refused(&recovery.dir.path, problem));
+        }
+        recovery.used_index = Some(used_index);
+        Ok(recovery)
+    }
+
     fn open_blocking(
         path: PathBuf,
         fs: Arc<dyn FileSystem>,
@@ -108,7 +130,7 @@ impl Recovery {
         scan.damage = not_whole.or(scan.damage.take());
         let empty = || LogState::first_start(Configuration::default());
         let state = scan.log.state.clone().unwrap_or_else(empty);
-        let mut recovery = Recovery { dir, state, scan, fs, runtime };
+        let mut recovery = Recovery { dir, state, scan, used_index: None, fs, runtime };
         if let Some(EntryId { term, index }) =
             recovery.dir.owner.lost.filter(|lost| *lost > recovery.last())
         {
@@ -286,8 +308,8 @@ impl Recovery {
             .partition(|member| member.id == identity.node);
         let configuration = Configuration::of_members(voters, [], learners);
         let second = EntryId::new(term, id.index.next());
-        let begin =
-            skip::payload(second.index, skipped, self.runtime.as_ref()).stamp(Duration::ZERO);
+        let begin = skip::payload(second.index, skipped, self.used_index, self.runtime.as_ref())
+            .stamp(Duration::ZERO);
         Write {
             id: WriteId(0),
             reset: self.received().cloned(),

@@ -59,7 +59,7 @@ pub struct Inspection {
     pub(crate) owner: Owner,
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    log: LogReader,
+    pub(super) log: LogReader,
     pub(super) marker: Option<SyncMarker>,
 }
 

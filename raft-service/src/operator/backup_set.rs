@@ -17,6 +17,9 @@ use raft_rsm::storage::fs::{FileSystem, Lock, StdFileSystem};
 
 use crate::failure::Failure;
 
+pub(crate) const NO_UNTIL: &str =
+    "--until does not work for the groups of hosts; restore an earlier backup as a whole";
+
 const INDEX: &str = "groups";
 const DESTROYED: &str = "destroyed";
 /// The backup of a single node locks a file of the same name, so it cannot run in the directory either.

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use raft_dashboard::hosts::counted;
 use raft_rsm::host::{GroupId, GroupLabel, HostOptions};
-use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Payload, Restored};
-use raft_rsm::storage::{DataFile, Inspection, StorageError};
+use raft_rsm::raft_core::{Configuration, EntryId, Restored};
+use raft_rsm::storage::{DataFile, Inspection};
 use serde_json::{Value, json};
 
 use super::backup_set::BackupSet;
+use super::entries::{Lines, print_entries};
 use super::group_list::{GroupList, groups};
 use super::stopped_host;
 use super::trial::{Checked, Machines, NO_MACHINE, outcome_of_groups, try_group};
@@ -23,12 +22,6 @@ use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::report::log_end_json;
 use crate::stdio::{one_line, tell};
-
-/// The maximum size of the entries in one read from the log, in bytes.
-const READ_BYTES_MAX: usize = 1024 * 1024;
-
-/// The text output shows this many bytes of each command.
-const SHOWN_BYTES_MAX: usize = 100;
 
 /// The advice after a check of only the bytes.
 const CHECK_MORE: &str =
@@ -43,6 +36,9 @@ intact, and with --entries that each requested entry that the log holds was prin
 
 \"intact\" means only that the bytes are as they were written. --try-restore also shows whether the state machine can read \
 them, and ends with exit code 2 if it cannot. It needs the service's own program, and a state that is in memory.
+
+--entries prints the index, the term, the kind, the content and the date of each entry. The service's own program adds \
+the command as JSON, or the reason why it cannot read the command. To undo a command, see docs/backups.md.
 
 The directory of a host can be read only while the host is stopped. The command then prints a line for each replica. For an \
 incomplete backup of several groups, it checks the groups that are there, and ends with exit code 2 unless --group names them.
@@ -64,13 +60,19 @@ pub(super) struct InspectArgs {
     entries: Option<RangeInclusive<u64>>,
     /// Also restore the data into this program's state machine, in memory
     #[arg(long, conflicts_with = "entries")]
-    pub(super) try_restore: bool,
+    try_restore: bool,
     /// The machine of a host for --try-restore, if the backup names none. --group then gives the id of its group
     #[arg(long, value_name = "NAME", requires_all = ["try_restore", "group"])]
     machine: Option<String>,
     /// Print a JSON object; with --entries, one for each entry
     #[arg(long)]
     json: bool,
+}
+
+impl InspectArgs {
+    pub(super) fn uses_machines(&self) -> bool {
+        self.try_restore || self.entries.is_some()
+    }
 }
 
 fn indexes(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
@@ -85,15 +87,20 @@ fn indexes(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
 
 pub(super) async fn inspect(args: InspectArgs, machines: Option<Machines>) -> Result<(), Failure> {
     if !args.try_restore {
-        return inspect_with(&args, None);
+        return inspect_with(&args, machines);
     }
-    let machines = machines.ok_or_else(|| Failure::environment(NO_MACHINE))?;
+    let machines =
+        machines.filter(Machines::can_restore).ok_or_else(|| Failure::environment(NO_MACHINE))?;
     // A state machine may block on a future, which panics on a thread that runs async tasks.
     let trial = tokio::task::spawn_blocking(move || inspect_with(&args, Some(machines)));
     trial.await.map_err(Failure::caused)?
 }
 
 fn inspect_with(args: &InspectArgs, machines: Option<Machines>) -> Result<(), Failure> {
+    let (machines, for_entries) =
+        if args.try_restore { (machines, None) } else { (None, machines) };
+    let lines =
+        Lines { json: args.json, machines: for_entries.as_ref(), machine: None, date: &|_| None };
     let for_groups = || machines.as_ref().map(Machines::for_groups).transpose();
     if let Some(set) = BackupSet::find(&args.data) {
         return inspect_set(&set, args, for_groups()?);
@@ -104,7 +111,7 @@ fn inspect_with(args: &InspectArgs, machines: Option<Machines>) -> Result<(), Fa
         return stopped_host::inspect(
             &host,
             wanted,
-            args.entries.as_ref(),
+            args.entries.as_ref().map(|range| (range, lines)),
             for_groups()?,
             args.json,
         );
@@ -115,7 +122,9 @@ fn inspect_with(args: &InspectArgs, machines: Option<Machines>) -> Result<(), Fa
     let read = |first, last, bytes_max| found.entries(first, last, bytes_max);
     let printed = match &args.entries {
         Some(wanted) => {
-            found.state.iter().try_for_each(|state| print_entries(state, read, wanted, args.json))
+            let machine = found.group.as_ref().map(|label| &*label.machine);
+            let lines = Lines { machine, date: &found.dates(), ..lines };
+            found.state.iter().try_for_each(|state| print_entries(state, read, wanted, &lines))
         }
         None if args.json => print_line(&summary_json(&found, &checked).to_string()),
         None => print_line(&summary_text(&found, &checked)),
@@ -282,50 +291,4 @@ pub(super) fn log_json(state: &Restored) -> Value {
         "start": log_end_json(state.start.last),
         "last": log_end_json(state.terms.last()),
     })
-}
-
-/// `read` is like [`Inspection::entries`].
-pub(super) fn print_entries(
-    state: &Restored,
-    read: impl Fn(LogIndex, LogIndex, usize) -> Result<Option<Vec<Entry>>, StorageError>,
-    wanted: &RangeInclusive<u64>,
-    json: bool,
-) -> Result<(), Failure> {
-    let mut next = LogIndex(*wanted.start()).max(state.start.last.index.next());
-    let last = LogIndex(*wanted.end()).min(state.terms.last().index);
-    if next > last {
-        let problem = format!("the log has none of these entries: it has {}", log_range(state));
-        return Err(Failure::refused(problem));
-    }
-    while let Some(entries) = read(next, last, READ_BYTES_MAX).map_err(Failure::caused)? {
-        next = LogIndex(next.0 + entries.len() as u64);
-        let lines: Vec<_> = entries.iter().map(|entry| entry_line(entry, json)).collect();
-        print_line(&lines.join("\n"))?;
-    }
-    if next <= last {
-        return Err(Failure::environment(format!(
-            "cannot read entries {next} to {last}, because the node has compacted its log meanwhile; run this command again"
-        )));
-    }
-    Ok(())
-}
-
-fn entry_line(entry: &Entry, json: bool) -> String {
-    let (kind, content) = match &entry.payload {
-        Payload::Empty => ("empty", String::new()),
-        Payload::Configuration(members) => ("configuration", in_words(members)),
-        Payload::Command(bytes) if json => ("command", STANDARD.encode(bytes)),
-        Payload::Command(bytes) => {
-            let readable =
-                |byte: &u8| if (b' '..=b'~').contains(byte) { char::from(*byte) } else { '.' };
-            let shown: String = bytes.iter().take(SHOWN_BYTES_MAX).map(readable).collect();
-            ("command", format!("{} bytes: {shown}", bytes.len()))
-        }
-    };
-    let EntryId { term, index } = entry.id;
-    match json {
-        true => json!({ "index": index.0, "term": term.0, "kind": kind, "content": content })
-            .to_string(),
-        false => format!("{index}\t{term}\t{kind}\t{content}"),
-    }
 }

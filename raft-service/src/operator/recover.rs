@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use raft_rsm::raft_core::{EntryId, Member, NodeId};
+use raft_rsm::raft_core::{EntryId, LogIndex, Member, NodeId};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovered, Recovery, Restore, StorageError};
 use raft_rsm::{Cluster, PlainFiles};
 use tempfile::TempDir;
 
-use super::backup::{NO_PLAIN_FILES, bucket_at, convert, staging_beside};
+use super::backup::{DatabaseTools, NO_PLAIN_FILES, bucket_at, convert, staging_beside};
+use super::backup_set::{BackupSet, NO_UNTIL};
 use super::view::in_words;
 use crate::command_line::named;
 use crate::failure::Failure;
@@ -72,6 +73,9 @@ machine only. Afterwards, empty the data directories of all other nodes, start t
 them. If this command is interrupted, run it again. Until then, no node starts on the directory. To learn beforehand \
 whether the state machine can read the backup, run `inspect --try-restore` with the service's own program.
 
+--until undoes a mistaken command, and all commands after it. Find its index with `inspect --entries`, and give the index \
+before it. The restore reaches back only to the backup's snapshot. docs/backups.md has the steps.
+
 Exit code 0 means that the new directory was read back, is intact, and names this node as the only voter of the new cluster.
 
 Example:
@@ -90,13 +94,26 @@ pub(super) struct RestoreArgs {
     /// The id of the new node [default: the only node in --members, or else the node of the backup]
     #[arg(long, value_name = "ID")]
     id: Option<u64>,
+    /// Restore the state after this entry, and leave out all later ones. Not for databases and hosts
+    /// [default: the last entry]
+    #[arg(long, value_name = "INDEX")]
+    until: Option<u64>,
     /// Print the same JSON object as `recover`
     #[arg(long)]
     json: bool,
 }
 
-pub(super) async fn restore(args: RestoreArgs, plain: Option<PlainFiles>) -> Result<(), Failure> {
-    let RestoreArgs { from, data, members, id, json } = args;
+pub(super) async fn restore(
+    args: RestoreArgs,
+    tools: Option<DatabaseTools>,
+) -> Result<(), Failure> {
+    let RestoreArgs { from, data, members, id, until, json } = args;
+    if until.is_some() && (tools.is_some() || from.is_file()) {
+        return Err(Failure::environment(
+            "--until does not work for a database, which keeps no earlier state; restore an earlier backup as a whole",
+        ));
+    }
+    let plain = tools.and_then(|tools| tools.plain);
     let bucket = bucket_at(&from)?;
     let imported = match from.is_file() {
         true => Some(import(&from, &data, plain).await?),
@@ -109,18 +126,31 @@ pub(super) async fn restore(args: RestoreArgs, plain: Option<PlainFiles>) -> Res
         Some((bucket, staged)) => (staged.path(), bucket.download(staged.path()).await),
         None => (imported.as_ref().map_or(from.as_path(), TempDir::path), Ok(())),
     };
-    let (backup, node) = match fetched.and_then(|()| check_backup(dir, id, &members)) {
+    let (backup, node) = match fetched.and_then(|()| check_backup(dir, until, id, &members)) {
         Ok(checked) => checked,
         Err(failure) => {
             restore.cancel();
             return Err(failure);
         }
     };
-    restore.copy(dir).map_err(Failure::caused)?;
-    let recovered = open(&data, false).await?.begin_cluster_as(node, &members).await;
+    let recovery = if let Some(until) = until {
+        let runtime = Arc::new(TokioRuntime::current().map_err(Failure::environment)?);
+        let copied = restore.copy_until(dir, LogIndex(until), runtime);
+        copied.map_err(|error| Failure::caused(error).after("--until"))?
+    } else {
+        restore.copy(dir).map_err(Failure::caused)?;
+        open(&data, false).await?
+    };
+    let recovered = recovery.begin_cluster_as(node, &members).await;
     let recovered = recovered.map_err(Failure::caused)?;
     read_back(&data, &recovered, &members)?;
-    if !backup.has_file_list {
+    if let Some(until) = until {
+        let first = backup.snapshot.as_ref().map_or(LogIndex(1), |file| file.last.index);
+        tell(&format!(
+            "note: restored the state after entry {until}; the backup reaches back to entry {first}, and ends with entry {}",
+            backup.last().index
+        ));
+    } else if !backup.has_file_list {
         tell(&format!(
             "note: {} is a plain copy or an older backup, without a list of its files; check that its log is \
              expected to end with entry {}",
@@ -156,9 +186,13 @@ async fn import(file: &Path, data: &Path, plain: Option<PlainFiles>) -> Result<T
 /// Verifies the backup in `dir`. Returns its contents, and the id of the new node.
 fn check_backup(
     dir: &Path,
+    until: Option<u64>,
     id: Option<u64>,
     members: &Cluster,
 ) -> Result<(Inspection, NodeId), Failure> {
+    if until.is_some() && BackupSet::find(dir).is_some() {
+        return Err(Failure::environment(NO_UNTIL));
+    }
     let mut backup = Inspection::of(dir).map_err(Failure::caused)?;
     if let Some(damage) = backup.damage.take() {
         return Err(Failure::caused(damage));

@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 
 use super::backup::{NOT_VERIFIED, bucket_at, conclude, staging_beside};
 use super::backup_set::BackupSet;
+use super::entries::{Lines, print_entries};
 use super::group_list::GroupList;
-use super::inspect::{log_json, log_range, members, print_entries, print_groups};
+use super::inspect::{log_json, log_range, members, print_groups};
 use super::trial::{Checked, outcome_of_groups};
 use crate::failure::Failure;
 use crate::output::{print_line, table};
@@ -55,7 +56,7 @@ fn select<'h>(
 pub(super) fn inspect(
     host: &HostDirectory,
     wanted: Option<&GroupList>,
-    entries: Option<&RangeInclusive<u64>>,
+    entries: Option<(&RangeInclusive<u64>, Lines<'_>)>,
     machines: Option<&HostOptions>,
     as_json: bool,
 ) -> Result<(), Failure> {
@@ -72,9 +73,14 @@ pub(super) fn inspect(
     let checked = all().zip(checks.iter().map(|(_, checked)| checked));
     let raft_rsm::Identity { cluster, node, .. } = host.identity;
     match (entries, &labels[..]) {
-        (Some(range), [label]) => {
+        (Some((range, lines)), [label]) => {
             let read = |first, last, bytes_max| host.entries(label.id, first, last, bytes_max);
-            print_entries(&replicas[0].state, read, range, as_json)?;
+            print_entries(
+                &replicas[0].state,
+                read,
+                range,
+                &Lines { machine: Some(&label.machine), ..lines },
+            )?;
         }
         (Some(_), _) => {
             return Err(Failure::environment("--entries needs one group; add --group ID"));

@@ -1,10 +1,11 @@
-//! The state machines for `inspect --try-restore`, and the report of what a command has checked.
+//! The state machines for `inspect`, and the report of what a command has checked.
 
 use std::fmt;
 
 use raft_dashboard::hosts::counted;
 use raft_rsm::host::{GroupId, HostOptions};
-use raft_rsm::storage::{Inspection, StorageError};
+use raft_rsm::raft_core::Entry;
+use raft_rsm::storage::{Inspection, StorageError, entry_json};
 use raft_rsm::{Cluster, ClusterId, NodeId, StateMachine, with_causes};
 use serde_json::{Value, json};
 
@@ -22,13 +23,22 @@ type TryRestore = Box<dyn FnOnce(&Inspection) -> Result<(), StorageError> + Send
 
 /// The state machines of a program.
 pub(crate) enum Machines {
-    OfNode(TryRestore),
+    OfNode {
+        name: Option<&'static str>,
+        decode: fn(&Entry) -> Option<String>,
+        /// `None` if the program knows only the type of its machine.
+        restore: Option<TryRestore>,
+    },
     OfHost(Box<HostOptions>),
 }
 
 impl Machines {
     pub(crate) fn of_node<M: StateMachine>(make: impl FnOnce() -> M + Send + 'static) -> Machines {
-        Machines::OfNode(Box::new(|found| found.try_restore(make()).map(drop)))
+        Machines::of_type::<M>(Some(Box::new(|found| found.try_restore(make()).map(drop))))
+    }
+
+    pub(crate) fn of_type<M: StateMachine>(restore: Option<TryRestore>) -> Machines {
+        Machines::OfNode { name: M::service_name(), decode: entry_json::<M>, restore }
     }
 
     pub(crate) fn of_host(configure: impl FnOnce(HostOptions) -> HostOptions) -> Option<Machines> {
@@ -38,10 +48,26 @@ impl Machines {
         Some(Machines::OfHost(Box::new(configure(options))))
     }
 
+    pub(super) fn can_restore(&self) -> bool {
+        !matches!(self, Machines::OfNode { restore: None, .. })
+    }
+
+    /// `machine` is the name of the entry's machine, if the data comes from a host.
+    pub(super) fn entry_json(&self, machine: Option<&str>, entry: &Entry) -> Option<String> {
+        match self {
+            Machines::OfNode { name, .. } if machine.is_some() && machine != *name => None,
+            Machines::OfNode { decode, .. } => decode(entry),
+            Machines::OfHost(host) => host.entry_json(machine?, entry),
+        }
+    }
+
     /// `named` is the group and its machine, if the command line has both.
     pub(super) fn try_restore(self, found: &Inspection, named: Option<(GroupId, &str)>) -> Checked {
         match self {
-            Machines::OfNode(restore) => Checked::after(restore(found).map(|()| true)),
+            Machines::OfNode { restore: None, .. } => Checked::Failed(NO_MACHINE.to_owned()),
+            Machines::OfNode { restore: Some(restore), .. } => {
+                Checked::after(restore(found).map(|()| true))
+            }
             Machines::OfHost(host) => try_group(&host, found, named),
         }
     }
@@ -49,7 +75,7 @@ impl Machines {
     pub(super) fn for_groups(&self) -> Result<&HostOptions, Failure> {
         match self {
             Machines::OfHost(host) => Ok(host),
-            Machines::OfNode(_) => Err(Failure::environment(
+            Machines::OfNode { .. } => Err(Failure::environment(
                 "this program has only one state machine; use that of the hosts, or give the backup of one group to --data",
             )),
         }

@@ -5,6 +5,7 @@
 mod checked_results;
 mod forwarded_ports;
 mod guides;
+mod history;
 mod hosts;
 mod http;
 mod processes;

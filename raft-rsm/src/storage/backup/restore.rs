@@ -3,16 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::super::StorageError;
+use raft_core::LogIndex;
+
 use super::super::data_dir::LOCK;
+use super::super::export::write_copy;
 use super::super::fs::{FileSystem, Lock, ReadOnly, StdFileSystem};
-use super::super::incomplete;
-use super::{Source, Target, holds_data, private_like, resolve_outside};
+use super::super::inspection::changes_too_fast;
+use super::super::{Env, FileStorageOptions, Recovery, StateFolder, StorageError, incomplete};
+use super::until::Until;
+use super::{Source, Target, file_list, holds_data, private_like, resolve_outside};
+use crate::runtime::Runtime;
 
 /// A new data directory into which a backup is about to be restored. All methods block.
 ///
 /// Call [`Restore::begin`], fetch the backup if necessary, call [`Restore::copy`], and pass the directory to
-/// [`Recovery`](crate::storage::Recovery). From the first step until the recovery ends, no node can start on
+/// [`Recovery`]. From the first step until the recovery ends, no node can start on
 /// the directory, even after a crash. If the restore is interrupted, a new restore replaces the directory's
 /// contents.
 #[derive(Debug)]
@@ -54,6 +59,41 @@ impl Restore {
     pub fn copy(self, backup: &Path) -> Result<(), StorageError> {
         let target = private_like(backup, &self.dir)?;
         self.copy_between(Arc::new(ReadOnly), backup, target)
+    }
+
+    /// Like [`Restore::copy`], but leaves out all entries after `until`, for example to undo a mistaken
+    /// command. `until` is a position in the log, as in [`Inspection::entries`](super::Inspection::entries).
+    ///
+    /// Finish with [`Recovery::begin_cluster_as`] on the result, and do not open the directory anew. Only the
+    /// result knows which indexes the omitted entries have used.
+    ///
+    /// # Errors
+    /// Those of [`Restore::copy`]. [`StorageError::Refused`] if `until` is before the backup's snapshot or
+    /// after its last entry, or if the backup comes from a host or holds the files of a database. Such a
+    /// refusal [cancels](Restore::cancel) the restore.
+    pub fn copy_until(
+        self,
+        backup: &Path,
+        until: LogIndex,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Recovery, StorageError> {
+        let part = match Until::open(backup, until) {
+            Ok(part) => part,
+            Err(error) => {
+                self.cancel();
+                return Err(error);
+            }
+        };
+        let fs = private_like(backup, &self.dir)?;
+        incomplete::discard_earlier_copy(&*fs, &self.dir)?;
+        file_list::remove(&*fs, &self.dir)?;
+        StateFolder::new(Arc::clone(&fs), &self.dir).clear()?;
+        let options = FileStorageOptions::new(&self.dir, None, part.backup.identity.node);
+        if !write_copy(&part, None, &Env::new(options, fs, Arc::clone(&runtime)), &self.dir)? {
+            return Err(changes_too_fast(backup));
+        }
+        drop(self.lock);
+        Recovery::of_part(self.dir, until, part.used_index, runtime)
     }
 
     /// Like [`Restore::copy`], but between the given file systems. For tests.

@@ -28,19 +28,27 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// Returns the payload that makes the new cluster skip indexes. `at` is the log index of the entry that will
 /// hold the payload. `skipped` is how many indexes earlier recoveries have skipped, if known ([`so_far`]).
-pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime) -> Draft {
+/// `used` is the highest index of the entries that a restore has left out, which may include a recovery.
+pub(super) fn payload(
+    at: LogIndex,
+    skipped: Option<u64>,
+    used: Option<u64>,
+    runtime: &dyn Runtime,
+) -> Draft {
     let since_1970 = runtime.wall_time().duration_since(UNIX_EPOCH).ok();
     let micros = since_1970.and_then(|time| u64::try_from(time.as_micros()).ok());
     let to = micros.filter(|micros| PLAUSIBLE_MICROS.contains(micros)).unwrap_or(0);
     let index = at.0.saturating_add(skipped.unwrap_or(0));
-    if to <= index {
+    let highest = used.map_or(index, |used| used.max(index));
+    if to <= highest {
         tracing::warn!(
             "the clock of this machine is not set, or is behind that of an earlier recovery; indexes \
              may repeat those of another cluster that was restored from the same data"
         );
         // The skip has a random part, so that two clusters that are restored from the same data are unlikely
         // to continue at the same index.
-        return Draft::recovered((1 << 32) + (runtime.random() >> 32));
+        let margin = (1 << 32) + (runtime.random() >> 32);
+        return Draft::recovered((highest - index).saturating_add(margin));
     }
     match skipped {
         // The entry stores either how many indexes to skip (`Skip::By`), or the index at which to continue
@@ -53,7 +61,7 @@ pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime)
 
 /// Returns how many indexes earlier recoveries have skipped up to the entry `last`. Returns `None` if this
 /// number is stored only in the state machine's own database.
-pub(super) fn so_far(
+pub(in super::super) fn so_far(
     fs: &dyn FileSystem,
     dir: &Path,
     snapshot: Option<EntryId>,

@@ -17,7 +17,7 @@ use super::{Common, NewGroup, host, joined, warn};
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::operator::backup::bucket_at;
-use crate::operator::backup_set::BackupSet;
+use crate::operator::backup_set::{BackupSet, NO_UNTIL};
 use crate::operator::group_list::{GroupList, groups};
 use crate::output::size;
 
@@ -56,11 +56,17 @@ pub(crate) struct RestoreArgs {
     /// The hosts of the replicas, such as 1,2,3. All of them must run [default: the voters in the backup]
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', value_parser = host)]
     on: Vec<NodeId>,
+    /// Exists only so that the refusal can give its reason
+    #[arg(long, value_name = "INDEX", hide = true)]
+    until: Option<u64>,
     #[command(flatten)]
     common: Common,
 }
 
 pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
+    if args.until.is_some() {
+        return Err(Failure::environment(NO_UNTIL));
+    }
     match args.groups.as_ref().and_then(|list| list.single) {
         Some(id) => one(id, &args).await,
         None => several(&args).await,
