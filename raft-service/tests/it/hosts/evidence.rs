@@ -83,6 +83,11 @@ fn backup_with_a_host_down_saves_the_rest_as_incomplete() {
     hosts.site.json(&mut inspect(" --group 1 --json"));
     hosts.site.fails(&mut inspect(""), 2, "is not complete");
     hosts.fails("group restore --all --from all", 2, "name the groups");
+    copy_folder(&hosts.site.path("all"), &hosts.site.path("broken"));
+    fs::write(hosts.site.path("broken/1/identity"), "damage").unwrap();
+    for problem in ["is not complete", "1 damaged backup"] {
+        hosts.site.fails(&mut hosts.site.raftctl("inspect --data broken"), 2, problem);
+    }
 
     let _second = hosts.start(2, "");
     assert_eq!(hosts.json("group backup --all --to all")["backed_up"], 2);
