@@ -68,24 +68,24 @@ impl Hold {
 #[derive(Default)]
 pub(super) struct Gate {
     /// The nodes of another cluster that has this node as a member: see `start/auto/claims.rs`.
-    claimants: Vec<NodeId>,
-    /// Whether the commands of a new cluster wait for its first version.
-    awaits_first_version: bool,
-    /// The latest term in which they have waited, and the end of that wait.
-    waited_in: Term,
-    waits_until: Duration,
-    /// The latest hold that the node has logged, with its term.
-    logged: Option<(Term, Hold)>,
+    claimants: Box<[NodeId]>,
+    /// `None` if the commands of a new cluster do not wait for its first version.
+    first_version: Option<Box<FirstVersionWait>>,
+    /// The hold that the node has logged since it last passed a command on.
+    logged: Option<Hold>,
+}
+
+/// The latest term in which commands have waited for the first version, and the end of that wait.
+#[derive(Default)]
+struct FirstVersionWait {
+    term: Term,
+    until: Duration,
 }
 
 impl Gate {
     pub(super) fn new(has_database: bool, state: &State) -> Gate {
-        let awaits_first_version = has_database && !state.options.holds_library_back();
-        Gate { awaits_first_version, ..Gate::default() }
-    }
-
-    fn lacks_first_version(&self, state: &State) -> bool {
-        self.awaits_first_version && state.in_force.machine == UNKNOWN && state.leads()
+        let waits = has_database && !state.options.holds_library_back();
+        Gate { first_version: waits.then(Box::default), ..Gate::default() }
     }
 }
 
@@ -109,8 +109,7 @@ impl Duties {
     /// command after `Busy`. That error cannot name the reason, so the log does, once. The refusal does not count
     /// as overload.
     pub(crate) fn refuse_held(&mut self, hold: Hold, state: &State) -> ProposeError {
-        let refusal = (state.node.term(), hold);
-        if self.gate.logged.replace(refusal) != Some(refusal) {
+        if self.gate.logged.replace(hold) != Some(hold) {
             tracing::warn!(node = %state.node.id(), "the leader is not ready for commands yet: {}", hold.reason());
         }
         ProposeError::Busy
@@ -119,28 +118,31 @@ impl Duties {
     /// The first commands of a new database wait briefly for a version, because they may need its features, such
     /// as the date. Unlike a [`Hold`], this wait refuses no command, and an operator's request may cut it short.
     pub(crate) fn awaits_first_version_until(&self, state: &State) -> Option<Duration> {
-        let until = self.gate.waits_until;
-        (self.gate.lacks_first_version(state) && state.now < until).then_some(until)
+        let until = self.gate.first_version.as_ref()?.until;
+        (lacks_first_version(state) && state.now < until).then_some(until)
     }
 
     /// The first command of a term begins the wait for the first version.
     pub(crate) fn command_arrived(&mut self, state: &State) {
-        let gate = &mut self.gate;
-        if gate.lacks_first_version(state) && gate.waited_in != state.node.term() {
-            gate.waited_in = state.node.term();
-            gate.waits_until = state.after(FIRST_VERSION_WAIT_MAX);
+        if let Some(wait) = &mut self.gate.first_version
+            && lacks_first_version(state)
+            && wait.term != state.node.term()
+        {
+            wait.term = state.node.term();
+            wait.until = state.after(FIRST_VERSION_WAIT_MAX);
         }
     }
 
     pub(crate) fn set_claimants(&mut self, claimants: Vec<NodeId>) {
-        self.gate.claimants = claimants;
+        self.gate.claimants = claimants.into();
     }
 
     /// Returns the nodes whose claims still stand. A claim ends only when its node has joined this cluster. Silence
     /// proves nothing, because the other cluster may be down just while an operator looks for the cause.
     pub(crate) fn claimants(&mut self, state: &State) -> &[NodeId] {
-        self.gate.claimants.retain(|id| !has_joined(*id, state));
-        &self.gate.claimants
+        let claimants = &mut self.gate.claimants;
+        *claimants = claimants.iter().copied().filter(|id| !has_joined(*id, state)).collect();
+        claimants
     }
 
     /// Adds a command that is not held to the log, unless [`Duties::admit`] or the core refuses it. [`convert`]
@@ -150,6 +152,7 @@ impl Duties {
         mut draft: Draft,
         state: &mut State,
     ) -> Result<EntryId, ProposeError> {
+        self.gate.logged = None;
         if state.leads() {
             self.admit(&mut draft, state)?;
         }
@@ -219,6 +222,10 @@ impl Duties {
         // During a transfer, the core refuses the command instead, and sends the client to the next leader.
         if stays_leader(state) { Err(ProposeError::DiskFull) } else { Ok(()) }
     }
+}
+
+fn lacks_first_version(state: &State) -> bool {
+    state.in_force.machine == UNKNOWN && state.leads()
 }
 
 /// Returns whether the node `id` has joined this cluster. A voter has stored its entries, but an operator can add a

@@ -78,7 +78,7 @@ pub(super) struct Succession {
     /// The request of a caller, until its transfer begins.
     waiting: Option<Box<Request>>,
     /// The transfer that has begun for a caller.
-    transfer: Option<Transfer>,
+    transfer: Option<Box<Transfer>>,
     /// Until this time, an impairment causes no transfer.
     impairments_paused_until: Duration,
     /// Until this time, no voter may begin to take over because of its priority.
@@ -233,7 +233,8 @@ impl Succession {
         };
         // The core runs only one transfer at a time, and has just accepted this one. So an earlier transfer
         // that is still in `self.transfer` must have failed.
-        if let Some(earlier) = self.transfer.replace(Transfer { to, is_chosen: chosen.is_some() }) {
+        let transfer = Box::new(Transfer { to, is_chosen: chosen.is_some() });
+        if let Some(earlier) = self.transfer.replace(transfer) {
             callers.transfer_ended(earlier.result(None));
         }
         callers.add_transfer(request.caller, to, state);
@@ -257,8 +258,8 @@ impl Succession {
     pub(super) fn settle(&mut self, state: &State, callers: &mut Callers) {
         let node = &state.node;
         let successor = node.leader().filter(|leader| *leader != node.id());
-        let has_ended = |_: &mut Transfer| stays_leader(state) || successor.is_some();
-        if let Some(ended) = self.transfer.take_if(has_ended) {
+        let has_ended = stays_leader(state) || successor.is_some();
+        if let Some(ended) = self.transfer.take_if(|_| has_ended) {
             let votes = node.configuration().voters().iter().any(|voter| voter.id == ended.to)
                 && node.forgetful().all(|forgetful| forgetful != ended.to);
             callers.transfer_ended(match state.leads() && !votes {
