@@ -134,7 +134,7 @@ pub(crate) fn fingerprint_for(known: Deduplicated<'_>, command: &impl Serialize)
 /// the same name.
 pub(crate) trait Machine: Any + Send {
     /// Returns the checks of requests, for a node that runs the state machine version `own`.
-    fn gate(&self, own: u32) -> Arc<dyn Gate>;
+    fn validator(&self, own: u32) -> Arc<dyn Validator>;
     fn version(&self) -> u32;
     fn never_blocks(&self) -> bool;
     fn advance(&mut self, context: &Context);
@@ -206,8 +206,8 @@ impl<M: StateMachine> Drop for Lent<'_, M> {
 pub(crate) type Reader = crate::Reader<Value, Option<Value>>;
 
 impl<M: StateMachine> Machine for M {
-    fn gate(&self, own: u32) -> Arc<dyn Gate> {
-        MachineGate::of(self, own)
+    fn validator(&self, own: u32) -> Arc<dyn Validator> {
+        MachineValidator::of(self, own)
     }
 
     fn version(&self) -> u32 {
@@ -382,7 +382,7 @@ pub(crate) enum Sender<'s> {
 }
 
 /// Checks the commands and queries of remote clients before they reach the driver.
-pub(crate) trait Gate: Any + Send + Sync {
+pub(crate) trait Validator: Any + Send + Sync {
     /// Fails if the machine has a service name that differs from `wanted`.
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection>;
 
@@ -409,27 +409,27 @@ pub(crate) trait Gate: Any + Send + Sync {
     ) -> Result<(Value, usize), Objection>;
 }
 
-pub(crate) struct MachineGate<M: StateMachine> {
+pub(crate) struct MachineValidator<M: StateMachine> {
     pub(crate) admission: Admission<M::Command>,
     pub(crate) authorization: Authorization<M::Command>,
     /// The version of the machine at this node.
     own: u32,
 }
 
-impl MachineGate<()> {
-    /// Returns a gate that admits no command.
-    pub(crate) fn closed() -> Arc<MachineGate<()>> {
+impl MachineValidator<()> {
+    /// Returns a validator that admits no command.
+    pub(crate) fn closed() -> Arc<MachineValidator<()>> {
         let admission: Admission<()> =
             Arc::new(|()| Err("this handle does not know the state machine".to_owned()));
-        Arc::new(MachineGate { admission, authorization: ().authorization(), own: FIRST })
+        Arc::new(MachineValidator { admission, authorization: ().authorization(), own: FIRST })
     }
 }
 
-impl<M: StateMachine> MachineGate<M> {
-    pub(crate) fn of(machine: &M, own: u32) -> Arc<MachineGate<M>> {
+impl<M: StateMachine> MachineValidator<M> {
+    pub(crate) fn of(machine: &M, own: u32) -> Arc<MachineValidator<M>> {
         let admission = machine.admission();
         let authorization = machine.authorization();
-        Arc::new(MachineGate { admission, authorization, own })
+        Arc::new(MachineValidator { admission, authorization, own })
     }
 
     fn read<T: DeserializeOwned>(
@@ -456,7 +456,7 @@ impl<M: StateMachine> MachineGate<M> {
     }
 }
 
-impl<M: StateMachine> Gate for MachineGate<M> {
+impl<M: StateMachine> Validator for MachineValidator<M> {
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection> {
         let other = M::service_name().filter(|own| own.as_bytes() != wanted);
         other.map_or(Ok(()), |own| {

@@ -32,7 +32,9 @@ use crate::replica::driver::Parts;
 use crate::replica::handle::{Handle, StatusChanges};
 use crate::replica::intake::Completion;
 use crate::replica::leadership::{self, Leadership};
-use crate::replica::machine::{ADMISSION, MachineGate, Value, check_decodable, fingerprint_for};
+use crate::replica::machine::{
+    ADMISSION, MachineValidator, Value, check_decodable, fingerprint_for,
+};
 use crate::replica::metrics::Metrics;
 use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, Responder};
@@ -47,12 +49,12 @@ use crate::{Runtime, StateMachine, Storage, Transport, versions};
 /// ([`Raft::stopped`]). Dropping the handles does not stop the replica.
 pub struct Raft<M: StateMachine> {
     handle: Arc<Handle>,
-    gate: Arc<MachineGate<M>>,
+    validator: Arc<MachineValidator<M>>,
 }
 
 impl<M: StateMachine> Clone for Raft<M> {
     fn clone(&self) -> Raft<M> {
-        Raft { handle: Arc::clone(&self.handle), gate: Arc::clone(&self.gate) }
+        Raft { handle: Arc::clone(&self.handle), validator: Arc::clone(&self.validator) }
     }
 }
 
@@ -215,7 +217,8 @@ impl<M: StateMachine> Raft<M> {
     /// Checks and serializes a command.
     fn draft(&self, known: Deduplicated<'_>, command: M::Command) -> Result<Draft, ProposeError> {
         let panicked = |problem| ProposeError::NotAdmitted { problem: self.handle.failed(problem) };
-        let admitted = catch(ADMISSION, || (self.gate.admission)(&command)).map_err(panicked)?;
+        let admitted =
+            catch(ADMISSION, || (self.validator.admission)(&command)).map_err(panicked)?;
         admitted.map_err(|problem| ProposeError::NotAdmitted { problem })?;
         catch("serializing the command", || encode::<M>(known, command, &self.handle))
             .map_err(panicked)?

@@ -18,7 +18,7 @@ use crate::identity::{Incarnation, check_any_address};
 use crate::membership::MembershipChange;
 use crate::replica::backups::{BackupContext, Backups};
 use crate::replica::handle::Handle;
-use crate::replica::machine::{Gate, Objection, Sender};
+use crate::replica::machine::{Objection, Sender, Validator};
 use crate::replica::reach::Dials;
 use crate::replica::request::{Refusal, Request};
 use crate::replica::responder::{Proposer, Responder};
@@ -30,7 +30,7 @@ use crate::{Access, Principal, Quoted};
 /// Passes client requests from the transport to the driver.
 pub(crate) struct Server {
     pub(crate) handle: Arc<Handle>,
-    pub(crate) gate: Arc<dyn Gate>,
+    pub(crate) validator: Arc<dyn Validator>,
     pub(crate) backups: Backups,
     pub(crate) dials: Dials,
     /// Whether the node has warned that a forwarded command came from an unknown sender.
@@ -82,7 +82,7 @@ impl Server {
     /// After an error, `reply` is still unused.
     fn take(&self, caller: Caller<'_>, request: &[u8], reply: &mut Reply) -> Result<(), Objection> {
         let (service, _) = protocol::split_service(request)?;
-        service.map_or(Ok(()), |wanted| self.gate.check_service(wanted))?;
+        service.map_or(Ok(()), |wanted| self.validator.check_service(wanted))?;
         let (kind, versions, body) = protocol::decode_versioned(request)?;
         let client = caller.principal();
         if let Some(client) = client {
@@ -239,7 +239,7 @@ impl Server {
         body: &[u8],
         reply: &mut Reply,
     ) -> Result<Request, Objection> {
-        let draft = self.gate.admit(versions, body, sender, known)?;
+        let draft = self.validator.admit(versions, body, sender, known)?;
         let respond = Responder::Remote { reply: reply.take(), version: versions.client };
         Ok(Request::Propose { draft, respond: Proposer::Command(respond) })
     }
@@ -253,7 +253,7 @@ impl Server {
         body: &[u8],
         reply: &mut Reply,
     ) -> Result<Request, Objection> {
-        let (query, len_bytes) = self.gate.decode_query(versions, body)?;
+        let (query, len_bytes) = self.validator.decode_query(versions, body)?;
         let respond = Responder::Remote { reply: reply.take(), version: versions.client };
         Ok(Request::Query { query, consistency, wait, seen, len_bytes, respond })
     }

@@ -10,7 +10,7 @@ use raft_core::NodeId;
 use super::Raft;
 use crate::replica::handle::Handle;
 use crate::replica::intake::Completion;
-use crate::replica::machine::{Gate, MachineGate};
+use crate::replica::machine::{MachineValidator, Validator};
 use crate::sync::{OnDrop, lock};
 use crate::{StateMachine, Status, StopReason};
 
@@ -26,8 +26,9 @@ impl<M: StateMachine> Raft<M> {
 impl Raft<()> {
     /// The handle refuses commands, because the real machine could not decode them, and would stop.
     fn without_type(handle: Arc<Handle>) -> Raft<()> {
-        static CLOSED: LazyLock<Arc<MachineGate<()>>> = LazyLock::new(MachineGate::closed);
-        Raft { handle, gate: Arc::clone(&CLOSED) }
+        static CLOSED: LazyLock<Arc<MachineValidator<()>>> =
+            LazyLock::new(MachineValidator::closed);
+        Raft { handle, validator: Arc::clone(&CLOSED) }
     }
 
     /// Reads the status without copying it.
@@ -77,18 +78,18 @@ impl Raft<()> {
 #[derive(Clone)]
 pub(crate) struct AnyRaft {
     pub(crate) raft: Raft<()>,
-    pub(super) gate: Arc<dyn Gate>,
+    pub(super) validator: Arc<dyn Validator>,
 }
 
 impl AnyRaft {
-    pub(super) fn new(handle: Arc<Handle>, gate: Arc<dyn Gate>) -> AnyRaft {
-        AnyRaft { raft: Raft::without_type(handle), gate }
+    pub(super) fn new(handle: Arc<Handle>, validator: Arc<dyn Validator>) -> AnyRaft {
+        AnyRaft { raft: Raft::without_type(handle), validator }
     }
 
     /// Returns `None` if the replica runs another machine than `M`.
     pub(crate) fn downcast<M: StateMachine>(&self) -> Option<Raft<M>> {
-        let gate: Arc<dyn Any + Send + Sync> = Arc::<dyn Gate>::clone(&self.gate);
-        Some(Raft { handle: Arc::clone(&self.raft.handle), gate: gate.downcast().ok()? })
+        let validator: Arc<dyn Any + Send + Sync> = Arc::<dyn Validator>::clone(&self.validator);
+        Some(Raft { handle: Arc::clone(&self.raft.handle), validator: validator.downcast().ok()? })
     }
 
     /// Like [`AnyRaft::downcast`], for the caller that has started the replica with an `M`.

@@ -80,7 +80,8 @@ impl<M: StateMachine> Forwarding<M> {
         match self.origin == Origin::Node {
             true => Ok(()),
             false => {
-                let check = || (self.raft.gate.authorization)(self.origin.principal(), command);
+                let check =
+                    || (self.raft.validator.authorization)(self.origin.principal(), command);
                 catch(AUTHORIZATION, check).map_err(|problem| self.raft.handle.failed(problem))?
             }
         }

@@ -71,12 +71,12 @@ impl Starting {
         let node = empty_node(raft_core::Options::new(options.core.id))?;
         let mut status = first_status(&node, None, 0, &options);
         status.version_known = own_version;
-        let gate = machine.gate(own_version);
+        let validator = machine.validator(own_version);
         let handle = Handle::new(&options, status, worker.new_intake(&options), hosting.is_some());
         handle.runtime.get_or_init(|| Arc::downgrade(runtime));
         let stop = Some(StopGuard { handle: Arc::clone(&handle), reason: StopReason::Dropped });
         Ok(Starting {
-            replica: AnyRaft::new(handle, gate),
+            replica: AnyRaft::new(handle, validator),
             options,
             own_storage: None,
             worker: Some(worker),
@@ -193,11 +193,11 @@ impl Starting {
         if let Some(connector) = &connector {
             handle.forwarder.connector.get_or_init(|| Arc::downgrade(connector));
         }
-        let gate = Arc::clone(&self.replica.gate);
+        let validator = Arc::clone(&self.replica.validator);
         let backups = Backups::new(&*storage, own_storage.as_ref(), &options);
         let server = Server {
             handle: Arc::clone(handle),
-            gate,
+            validator,
             backups,
             dials: Default::default(),
             has_refused_forward: false.into(),
