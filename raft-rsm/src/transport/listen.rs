@@ -1,28 +1,17 @@
 //! Opens the ports of a node. A port has one socket for each address of its host name that this machine has,
 //! because a peer or a client may be able to reach only one of them.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
-use std::sync::Mutex;
-use std::time::Duration;
 
 use raft_core::NodeId;
 
 use crate::Cluster;
 use crate::addresses::host_in;
-use crate::sync::lock;
 
 /// How often the system is asked for a free port. It chooses the port for the first address, so the port may be
 /// in use at another address.
 const FREE_PORT_ATTEMPTS_MAX: usize = 16;
-
-/// How often, and after which pause, an address is tried again before a port is opened without it.
-const RELEASE_PAUSES_MAX: usize = 40;
-const RELEASE_PAUSE: Duration = Duration::from_millis(25);
-
-/// The addresses of this machine that were reported as in use, so that not each look-up of a name warns again.
-static REPORTED: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
 
 /// Opens a port of a node at `address`, `HOST:PORT`. The transports do this for
 /// [`TcpOptions::listen`](super::TcpOptions::listen). A program can open the ports of other protocols
@@ -91,8 +80,7 @@ pub fn bind_name(
 /// loopback addresses last. If the addresses have port 0, all sockets get the same free port.
 ///
 /// An address at which the port is in use is left out with a warning, because the others may be all that peers
-/// and clients need. The call first blocks for up to a second, because the node's previous process may be about to
-/// release that address.
+/// and clients need.
 ///
 /// # Errors
 /// The port cannot be opened at any address, or is in use at a public one and open only on loopback addresses.
@@ -101,7 +89,7 @@ pub fn bind_addresses(mut addresses: Vec<SocketAddr>) -> io::Result<Bound> {
     let wants_free_port = addresses.iter().any(|address| address.port() == 0);
     let mut attempts = 1;
     loop {
-        let bound = bind_each(&addresses, || std::thread::sleep(RELEASE_PAUSE));
+        let bound = bind_each(&addresses);
         let is_in_use = bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
         if !is_in_use || !wants_free_port || attempts == FREE_PORT_ATTEMPTS_MAX {
             return bound;
@@ -110,7 +98,7 @@ pub fn bind_addresses(mut addresses: Vec<SocketAddr>) -> io::Result<Bound> {
     }
 }
 
-fn bind_each(addresses: &[SocketAddr], mut pause: impl FnMut()) -> io::Result<Bound> {
+fn bind_each(addresses: &[SocketAddr]) -> io::Result<Bound> {
     let mut sockets = Bound::new();
     let mut first_error = None;
     let mut in_use = Vec::new();
@@ -119,8 +107,7 @@ fn bind_each(addresses: &[SocketAddr], mut pause: impl FnMut()) -> io::Result<Bo
         if let Some((first, _)) = sockets.first() {
             address.set_port(first.port());
         }
-        let is_held = in_use.iter().any(|(held, _)| *held == address);
-        if is_held || sockets.iter().any(|(open, _)| covers(open, &address)) {
+        if sockets.iter().any(|(open, _)| covers(open, &address)) {
             continue;
         }
         match bind(address) {
@@ -136,24 +123,14 @@ fn bind_each(addresses: &[SocketAddr], mut pause: impl FnMut()) -> io::Result<Bo
             Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    let mut pauses = 0..RELEASE_PAUSES_MAX;
     for (address, error) in in_use {
         let has_substitute =
             sockets.iter().any(|(open, _)| is_public(open) || !is_public(&address));
         if !has_substitute {
             return Err(error);
         }
-        let mut bound = bind(address);
-        while bound.is_err() && pauses.next().is_some() {
-            pause();
-            bound = bind(address);
-        }
-        match bound {
-            Ok(socket) => sockets.push(socket),
-            Err(_) => report_in_use(address),
-        }
+        tracing::warn!(%address, "the port is in use at this address, so a caller may reach another program there; listening on the other addresses of the name");
     }
-    sockets.sort_by_key(|(open, _)| addresses.iter().position(|it| it.ip() == open.ip()));
     if sockets.is_empty() {
         let no_address = || io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
         return Err(first_error.unwrap_or_else(no_address));
@@ -161,15 +138,8 @@ fn bind_each(addresses: &[SocketAddr], mut pause: impl FnMut()) -> io::Result<Bo
     Ok(sockets)
 }
 
-fn report_in_use(address: SocketAddr) {
-    if lock(&REPORTED).insert(address) {
-        tracing::warn!(%address, "the port is in use at this address, so a caller may reach another program there; listening on the other addresses of the name");
-    }
-}
-
 fn bind(address: SocketAddr) -> io::Result<(SocketAddr, TcpListener)> {
     let listener = TcpListener::bind(address)?;
-    lock(&REPORTED).remove(&address);
     // Raise the listen backlog, because thousands of clients connect at once after a leader change. The
     // standard library's backlog holds only 128 connections, and each further one is delayed by a second.
     #[cfg(unix)]
@@ -209,11 +179,6 @@ pub fn follow_name<L>(
     if sockets.iter().any(|(open, _)| is_current(open) && is_public(open) == is_public_port) {
         sockets.retain(|(open, _)| is_current(open));
         // The port is reachable, so the other addresses need no warning after each look-up.
-        for (address, error) in failures {
-            if error.kind() == io::ErrorKind::AddrInUse {
-                report_in_use(address);
-            }
-        }
         return;
     }
     for (address, error) in failures {
@@ -299,24 +264,6 @@ mod tests {
         }
         let error = bind_addresses(addresses(&["127.0.0.2", "127.0.0.3"], port)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn partly_used_port_waits_for_the_previous_process() {
-        let mut previous = bind_addresses(addresses(&["127.0.0.8"], 0)).unwrap();
-        let both = addresses(&["127.0.0.8", "127.0.0.9"], previous[0].0.port());
-        assert_eq!(addresses_of(&bind_each(&both, || previous.clear()).unwrap()), both);
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn new_address_that_is_in_use_is_reported() {
-        let both = addresses(&["127.0.0.10", "127.0.0.11"], 0);
-        let mut sockets = bind_addresses(both.clone()).unwrap();
-        let (held, _other_program) = sockets.pop().unwrap();
-        follow_name("name:0", both, &mut sockets, Ok);
-        assert!(lock(&REPORTED).contains(&held));
     }
 
     #[cfg(target_os = "linux")]
