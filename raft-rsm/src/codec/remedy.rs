@@ -24,9 +24,9 @@ pub(crate) const RECEIVED: &str = "if a type has changed, use a client with the 
     (docs/upgrades.md); otherwise see docs/types.md";
 
 /// For a log entry or an image.
-pub(super) const STORED: &str = "if this program has changed a type, start the previous program, and mark \
-    each added field with `raft_rsm::Since`; if a newer program has written the data, start that program; see \
-    docs/upgrades.md";
+pub(super) const STORED: &str = "if this program has changed a type and has not led on any node, start the \
+    previous program, and mark each added field with `raft_rsm::Since`; if a newer program has written the data, \
+    start that program; see docs/upgrades.md";
 
 /// For an image with a type that postcard cannot carry. If `snapshot_of` wrote it, no program can read it.
 pub(super) const UNCHECKED_IMAGE: &str = "a type in it needs a self-describing format; restart no other \

@@ -108,7 +108,7 @@ pub(super) async fn restore(
     tools: Option<DatabaseTools>,
 ) -> Result<(), Failure> {
     let RestoreArgs { from, data, members, id, until, json } = args;
-    if until.is_some() && (tools.is_some() || from.is_file()) {
+    if until.is_some() && tools.is_some() {
         return Err(Failure::environment(
             "--until does not work for a database, which keeps no earlier state; restore an earlier backup as a whole",
         ));
@@ -165,12 +165,18 @@ pub(super) async fn restore(
         ));
     }
     print(&recovered, json)?;
-    tell(&named(
-        "next steps:\n  \
-         1. Stop all other nodes and empty their data directories, or the old cluster goes on serving.\n  \
-         2. Start all nodes with --auto.\n  \
-         3. Run `{program} add --all`.",
-    ));
+    let first_step = match until {
+        Some(_) => {
+            "to read only a few values, start this node alone at an unused address; to replace the cluster:\n  \
+             1. Stop all other nodes, and move their data directories aside. Keep them, because they hold the later commands."
+        }
+        None => {
+            "next steps:\n  \
+             1. Stop all other nodes and empty their data directories, or the old cluster goes on serving."
+        }
+    };
+    tell(first_step);
+    tell(&named("  2. Start all nodes with --auto.\n  3. Run `{program} add --all`."));
     Ok(())
 }
 

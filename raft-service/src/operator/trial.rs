@@ -1,6 +1,7 @@
 //! The state machines for `inspect`, and the report of what a command has checked.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft_dashboard::hosts::counted;
 use raft_rsm::host::{GroupId, HostOptions};
@@ -45,7 +46,9 @@ impl Machines {
         // No host starts with these options, so the ids, the address and the directory are placeholders.
         let hosts = Cluster::new([(NodeId(1), "localhost:1")]).ok()?;
         let options = HostOptions::new(ClusterId(0), &hosts, NodeId(1), "");
-        Some(Machines::OfHost(Box::new(configure(options))))
+        // `configure` may need a secret that only the hosts have. The entries can still be listed without it.
+        let options = catch_unwind(AssertUnwindSafe(|| configure(options))).ok()?;
+        Some(Machines::OfHost(Box::new(options)))
     }
 
     pub(super) fn can_restore(&self) -> bool {
