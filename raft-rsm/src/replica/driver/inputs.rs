@@ -2,11 +2,13 @@
 //! reports and the packets. Raft gets an input through the `Node::step` in its branch here. The calls of
 //! `duties` tell the background jobs of the input (`duties/events.rs`).
 //!
-//! Three inputs reach the core only through a duty:
+//! A duty may react as a caller would, for example by proposing a tick entry or cancelling a change of the members.
+//! Apart from that, these inputs reach the core through a duty:
 //!
 //! - `Report::SnapshotTaken` becomes `Input::SnapshotTaken`, which compacts the log.
 //! - `Completion::SnapshotSent` becomes `Input::SnapshotSent`, which lets the replication to that follower go on.
-//! - `Completion::PeerStatus` limits the votes of a node that may have started on an old copy of its data.
+//! - `Completion::PeerStatus` and `Completion::NoReplica` limit the votes of a node that may have started on an old
+//!   copy of its data. A status can also raise its term.
 
 use std::time::Duration;
 
@@ -248,7 +250,8 @@ impl Driver {
             return Ok(());
         }
         // The core gets no packet of another cluster with the same id, and none while the node still checks
-        // whether it has started on an old copy of its data.
+        // whether it has started on an old copy of its data. Nor does it get an acknowledgement of a new member
+        // whose incarnation is unknown.
         let is_admitted = self.duties.admits_packet(&packet, state);
         let is_routine = matches!(&packet, Packet::Raft(it) if review::is_routine(&it.message));
         if !is_admitted || !is_routine {

@@ -6,8 +6,9 @@
 //! machine's `admission` must accept it. It gets `Busy` if the mailbox is full (`intake.rs`), or if a host has too
 //! many entries in memory. `proposals.rs` keeps the held commands, and delays others briefly to form batches.
 //!
-//! After the gate, a command fails if a new leader replaces its entry, or ends in doubt at its deadline
-//! (`callers/waiters.rs`). When it is applied, its session or its name can still refuse it (`sessions.rs`).
+//! After the gate, a command fails if a new leader commits another entry in its place. It ends in doubt if this
+//! node cannot learn the outcome in time, or stops (`callers.rs`). When it is applied, its session or its name can
+//! still refuse it (`sessions.rs`).
 
 use std::time::Duration;
 
@@ -116,7 +117,8 @@ impl Duties {
     }
 
     /// The first commands of a new database wait briefly for a version, because they may need its features, such
-    /// as the date. Unlike a [`Hold`], this wait refuses no command, and an operator's request may cut it short.
+    /// as the date. Unlike a [`Hold`], this wait refuses no command. An operator's request or a large command
+    /// may cut it short.
     pub(crate) fn awaits_first_version_until(&self, state: &State) -> Option<Duration> {
         let until = self.gate.first_version.as_ref()?.until;
         (lacks_first_version(state) && state.now < until).then_some(until)

@@ -6,11 +6,11 @@
 //! - It hands over if the leader is removed from the voters, or if a write to its disk takes too long.
 //!   [`advise_core`] names the successor for both cases.
 //! - It steps down if such a write hangs, if no majority answers for an election timeout, or if another node has
-//!   a later term.
+//!   a later term. `identity_check.rs` raises the term itself if this node has led on an old copy of its data.
 //!
 //! Invariant: the leadership does not go round in a circle, because each transfer interrupts the callers.
 //!
-//! - A leader that cannot serve gives up its role only for a voter that can. So the cluster keeps a leader if
+//! - An impairment or a hang moves the role only to a voter that can serve. So the cluster keeps a leader if
 //!   no voter can serve.
 //! - Leading does not cause the impairments that end a leadership. In particular, a leader that lags under its
 //!   own load keeps its role.

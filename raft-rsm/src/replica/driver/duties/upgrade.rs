@@ -6,7 +6,7 @@
 //! 1. Each node *offers* the versions of its program, unless it withholds them ([`Upgrade::offer`]).
 //! 2. The leader asks all members for their offers, learners too. Release 0.1.0 never answers.
 //! 3. Once all members have answered the latest question, the leader takes the lowest offers.
-//! 4. If these bring migrations of a database, all members must have the leader's migrations
+//! 4. If these bring migrations of a database, no member may report other migrations than the leader's
 //!    ([`Upgrade::heard`]), and the migrations must pass a trial on the leader's data.
 //! 5. The leader proposes an entry with these versions ([`Upgrade::run`]). They come into force at each node
 //!    when that node applies the entry.
