@@ -156,7 +156,7 @@ async fn from_any_replica<T, E: From<GroupError>>(
     Err(first_error.unwrap_or_else(|| GroupError::Unknown(id).into()))
 }
 
-/// What a backup of several groups shall contain.
+/// The planned contents of a backup of several groups.
 #[derive(Default)]
 struct Contents {
     groups: Vec<GroupId>,
