@@ -16,6 +16,7 @@
 //! | [`protocol`] | the clients' requests and the nodes' answers |
 //! | [`refusal`] | the error texts that affect behaviour, and the functions that classify them |
 //! | [`remedy`] | the advice in errors about the user's types |
+//! | [`shape`] | finds the edits of a type that would misread stored data |
 //! | [`state`] | the snapshot image of a state that implements `Serialize` and `Deserialize` |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
@@ -35,5 +36,6 @@ pub(crate) mod refusal;
 pub(crate) mod released;
 pub(crate) mod remedy;
 pub(crate) mod self_describing;
+pub(crate) mod shape;
 pub(crate) mod state;
 pub mod wire;

@@ -443,7 +443,8 @@ pub enum StopReason {
         /// The error of the storage.
         problem: String,
     },
-    /// This version of the program cannot read a committed entry or a snapshot.
+    /// This version of the program cannot read a committed entry or a snapshot, or would change their meaning: see
+    /// [`crate::Options::accept_change`].
     #[error("{problem}")]
     Unreadable {
         /// The entry or the snapshot, and the reason.
@@ -461,7 +462,7 @@ pub enum StopReason {
     ///
     /// If the node's program has changed, start the previous program, which applies the log again. This does not
     /// help if a snapshot or a database already contains the wrong state. The node must then join again with an
-    /// empty disk. Do not simply restart the node, because it may serve the wrong state.
+    /// empty disk. A restarted node stays out until its state agrees with that of the majority.
     #[error("{}", diverged(*index, *agreed, *own, *majority))]
     Diverged {
         /// The index at which the checksums were compared. The cause of the difference is at or
@@ -470,7 +471,8 @@ pub enum StopReason {
         /// The last index at which the state of this node was equal to that of the majority. `None`
         /// if no comparison since the start of the node has found them equal.
         agreed: Option<LogIndex>,
-        /// The running checksum of this node at `index`, over its commands and responses.
+        /// The running checksum of this node at `index`, over its commands and responses. It is 0 if the node
+        /// no longer knows it, and has learned of the divergence from another member.
         own: u32,
         /// The running checksum of the majority at `index`.
         majority: u32,
@@ -517,7 +519,7 @@ fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) 
     format!(
         "this replica has diverged from the majority {place} (its checksum is {own:08x}, that of the majority is \
          {majority:08x}): its state machine is not deterministic, its program differs, or its memory or disk is \
-         damaged; do not simply restart it, because it may serve the wrong state; if its program has changed, and the \
+         damaged; it stays out until its state agrees again; if its program has changed, and the \
          new one has written no snapshot or database, start the previous program; otherwise move its data directory \
          away and keep it, because it may have the only right state; then let the node join again with an empty disk"
     )

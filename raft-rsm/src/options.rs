@@ -135,12 +135,25 @@ pub struct Options {
     /// and responses. Default: 1024. A replica that differs from the majority stops: see
     /// [`crate::StopReason::Diverged`].
     ///
-    /// With 0, the node computes and compares no checksum. After the check is turned on, a replica
+    /// With 0, the node computes and compares no checksum, not even with an earlier run of its own.
+    /// After the check is turned on, a replica
     /// takes part from the next log index that is a multiple of 65,536.
     ///
     /// The check stays on during an upgrade. Responses are compared as encoded in the version in force
     /// ([`crate::StateMachine::version`]), which is the same in old and new programs.
     pub divergence_check_entries: u64,
+    /// Accepts one deliberate change of the program, such as a reworded error in a response. Default: `None`,
+    /// which takes the value from the environment variable `RAFT_ACCEPT_CHANGE`, if that is set.
+    ///
+    /// A node refuses a program that would misread the stored data, or that gives other responses when it applies
+    /// the log again. The refusal prints the value for this option, and that value serves all nodes. It works for one
+    /// start of each node, within a day, so a forgotten value does not accept the next change.
+    ///
+    /// That start checks nothing, even if the node was outvoted. Until all voters agree again, the node then takes
+    /// no part in the comparison that stops a diverged node.
+    ///
+    /// Hosts, and storages without a data directory, have no such checks, and refuse this option.
+    pub accept_change: Option<u64>,
     /// The greatest version of the state machine that this node offers to the cluster
     /// ([`crate::StateMachine::version`]). Default: `u32::MAX`, which means the version of the
     /// program.
@@ -254,6 +267,7 @@ impl Options {
             packets_pending_bytes_max: 64 * MIB,
             reads_at_once_max: 16,
             divergence_check_entries: 1024,
+            accept_change: None,
             version_max: u32::MAX,
             session_idle_max: Duration::from_secs(60 * 60),
             sessions_max: 100_000,

@@ -20,6 +20,7 @@
 //! | `reach.rs` | tells an operator whether this node reaches a member at an address |
 //! | `bookmark.rs` | the format in which a database keeps the sessions and its last applied entry |
 //! | `checksum.rs` | the running checksum by which replicas compare their states |
+//! | `program_check.rs` | refuses a changed program that would change the stored data |
 //! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
 //! | `wait.rs` | the reasons why the node takes no part in its cluster yet |
 //! | `read_scope.rs` | tells a database that a query has no caller any more |
@@ -37,6 +38,7 @@ pub(crate) mod leadership;
 pub(crate) mod machine;
 mod mailbox;
 pub(crate) mod metrics;
+mod program_check;
 pub(crate) mod raft;
 mod reach;
 pub(crate) mod read_scope;

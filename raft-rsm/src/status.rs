@@ -56,10 +56,7 @@ pub struct Status {
     /// Another member whose state differs from the state of this node. The value is cleared when
     /// that member is removed, or when this node restores a snapshot or restarts.
     ///
-    /// It is also cleared when a later comparison of checksums shows that the two states are equal again.
-    /// However, the checksums are reset at each log index that is a multiple of 65,536, and equal checksums
-    /// after a reset say nothing about an earlier difference. So a comparison can clear the value only up to
-    /// the first reset at or after [`Divergence::index`].
+    /// It is also cleared when that member has rebuilt its state, and agrees with this node again.
     pub diverged: Option<Divergence>,
     /// How many packets, snapshots and requests the node has refused or dropped since it started.
     pub refused: Refused,
@@ -148,6 +145,14 @@ pub struct Status {
     /// Only `raft-sqlite` has such trials. Releases up to 0.1.3 send `None`.
     #[serde(default, with = "crate::Since::<6>")]
     pub migration_trial: Option<Box<MigrationTrial>>,
+    /// The members that a majority has outvoted ([`crate::StopReason::Diverged`]), and that have not agreed with it
+    /// since, sorted by id. A node that lists itself answers no query. Releases up to 0.1.4 send an empty list.
+    #[serde(default, with = "crate::Since::<7>")]
+    pub outvoted: Vec<NodeId>,
+    /// Set if the node has given other responses after its start than in their first run, at or before this index.
+    /// The node keeps running, because other voters had not confirmed the first run. Releases up to 0.1.4 send `None`.
+    #[serde(default, with = "crate::Since::<7>")]
+    pub replay_differs_at: Option<LogIndex>,
 }
 
 /// A leader runs the migrations of a new version on its own data, and undoes them, before it puts that version

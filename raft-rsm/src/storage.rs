@@ -12,6 +12,7 @@
 //! | `background.rs` | paces snapshots and other writes that run beside the log |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
 //! | `state_folder.rs` | the folder for the state machine's database |
+//! | `baseline.rs` | the file with which a start notices a changed program |
 //! | `incomplete.rs` | the marker of an interrupted backup or restore |
 //! | `empty_dir.rs` | the directory of a node that starts automatically and has no data yet |
 //! | `reserve.rs` | disk space that the log can use when the disk is full |
@@ -38,6 +39,7 @@ mod advice;
 pub(crate) mod append;
 pub(crate) mod background;
 pub(crate) mod backup;
+pub(crate) mod baseline;
 pub(crate) mod data_dir;
 mod disaster_recovery;
 mod empty_dir;

@@ -102,6 +102,8 @@ thread_local! {
     static FORM: Cell<Form> = const { Cell::new(COMPLETE) };
     /// The version in force, while the state machine is called.
     static IN_FORCE: Cell<u32> = const { Cell::new(u32::MAX) };
+    /// While the shape of a type is traced: the latest version among the [`Since`] marks that were just passed.
+    static TRACED_MARK: Cell<Option<u32>> = const { Cell::new(None) };
     static RULES: Cell<Rules> = const { Cell::new(Rules { library: LIBRARY, date_offset: TEST_DATE_NANOS }) };
 }
 
@@ -131,6 +133,26 @@ pub(crate) fn write_in<T>(version: u32, write: impl FnOnce() -> T) -> (T, u32) {
 /// Returns the version in which this thread writes values.
 pub(crate) fn written() -> u32 {
     FORM.get().written
+}
+
+/// Returns the version in which this thread reads values.
+pub(crate) fn read() -> u32 {
+    FORM.get().read
+}
+
+/// Calls `trace`, which sees all fields, and gets their versions from [`take_traced_mark`].
+pub(crate) fn while_tracing<T>(trace: impl FnOnce() -> T) -> T {
+    let _restore = Restore(&TRACED_MARK, TRACED_MARK.replace(Some(FIRST)));
+    read_in(u32::MAX, trace)
+}
+
+/// Returns the version of the [`Since`] mark that was passed after the previous call, or else [`FIRST`].
+pub(crate) fn take_traced_mark() -> u32 {
+    TRACED_MARK.replace(TRACED_MARK.get().and(Some(FIRST))).unwrap_or(FIRST)
+}
+
+fn note_traced_mark(version: u32) {
+    TRACED_MARK.set(TRACED_MARK.get().map(|mark| mark.max(version)));
 }
 
 /// Calls `read`, which deserializes values that were written in the form of `version`.
@@ -302,6 +324,10 @@ impl<const VERSION: u32> Since<VERSION> {
         T: Deserialize<'de> + Default,
         D: Deserializer<'de>,
     {
+        // The tracer's error has no size, unlike that of postcard. So decoding a command does not pay for this.
+        if const { size_of::<D::Error>() == 0 } {
+            note_traced_mark(VERSION);
+        }
         if FORM.get().read >= VERSION { T::deserialize(deserializer) } else { Ok(T::default()) }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use raft_rsm::testing::shape_of;
 use raft_rsm::{Client, ClientError, ConnectOptions, Status};
 use test_support::{Process, TIME_LIMIT, eventually, free_members};
 
@@ -232,14 +233,11 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
     serves(1);
 }
 
-/// Stored data of each version, byte by byte. Every later release of the program must read it.
+/// Fails after any edit of a stored type. Check the difference against `docs/upgrades.md`, and then update the file.
 #[test]
-fn commands_of_both_releases_keep_their_bytes() {
-    let v1 = v1::Command::Add { name: "a".to_owned() };
-    assert_eq!(postcard::to_allocvec(&v1).unwrap(), [0, 1, b'a']);
-    let v2 = v2::Command::Add { name: "a".to_owned(), priority: 7 };
-    assert_eq!(postcard::to_allocvec(&v2).unwrap(), [0, 1, b'a', 7]);
-    assert_eq!(postcard::to_allocvec(&v2::Command::Cancel { id: 3 }).unwrap(), [2, 3]);
+fn types_of_both_releases_keep_their_shapes() {
+    assert_eq!(shape_of::<(v1::Command, v1::Queue)>(), include_str!("v1.shape"));
+    assert_eq!(shape_of::<(v2::Command, v2::Queue)>(), include_str!("v2.shape"));
 }
 
 #[test]

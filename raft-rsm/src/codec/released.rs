@@ -260,6 +260,8 @@ fn status() -> Status {
         machine_hangs: false,
         snapshot_refusal: None,
         migration_trial: None,
+        outvoted: Vec::new(),
+        replay_differs_at: None,
         impaired: Vec::new(),
         waits_for: None,
         catching_up: Vec::new(),

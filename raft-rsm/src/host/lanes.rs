@@ -217,6 +217,7 @@ impl Runtime for LaneRuntime {
             | Job::OpenStorage
             | Job::OpenDatabase
             | Job::FreeFile
+            | Job::Baseline
             | Job::DropMachine => &self.pools.bulk,
             Job::LoneWrite => &self.pools.disk,
         };

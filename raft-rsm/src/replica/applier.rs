@@ -11,6 +11,7 @@
 //! | `apply.rs` | applies entries, and calls [`crate::StateMachine::apply`] |
 //! | `query.rs` | answers queries |
 //! | `snapshot.rs` | takes and restores snapshots |
+//! | `replay.rs` | compares a replay with the first run |
 //! | `database.rs` | saves and commits the state of a machine that has a database |
 //! | `install.rs` | replaces a database by the leader's snapshot, without a stored copy |
 //! | `trial.rs` | tries to restore a backup into a machine, without a node |
@@ -20,6 +21,7 @@ mod database;
 mod install;
 mod query;
 mod queue;
+mod replay;
 mod snapshot;
 pub(crate) mod trial;
 
@@ -35,6 +37,7 @@ use self::database::{Commits, Read};
 pub(crate) use self::install::{Installed, Staged};
 pub(crate) use self::query::PollResult;
 pub(crate) use self::queue::{Answer, Progress, Query, QueryId, Queue, Report, Summary, Work};
+use self::replay::Replay;
 pub(crate) use self::snapshot::Frozen;
 use crate::error::StopReason;
 use crate::panics::{Panic, message_of};
@@ -78,6 +81,8 @@ pub(crate) struct Applier {
     has_new_time: bool,
     /// The checksum of all commands and responses of the machine up to `applied`.
     checksum: RunningChecksum,
+    /// `None` if the node keeps no baseline.
+    replay: Option<Box<Replay>>,
     sessions: Sessions,
     /// The configuration in force at `applied`.
     configuration: Configuration,
@@ -136,6 +141,7 @@ impl Applier {
             time: Duration::ZERO,
             has_new_time: false,
             checksum: RunningChecksum::new(divergence_check_entries),
+            replay: None,
             sessions: Sessions::default(),
             configuration: Configuration::default(),
             waiting: Vec::new(),
@@ -271,6 +277,7 @@ impl Applier {
             version,
             library_version: self.rules.library,
             skipped,
+            checksum: self.checksum_for_baseline(),
         }
     }
 }

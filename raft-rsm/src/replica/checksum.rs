@@ -32,6 +32,25 @@ pub(crate) struct ChecksumPoint {
     pub(crate) checksum: u32,
 }
 
+/// A node keeps the checksums of at most this many resets. They cover a log of 67 million entries.
+pub(crate) const RESETS_MAX: usize = 1024;
+
+/// Returns whether the checksum is reset after the entry at `index`.
+pub(crate) fn is_reset(index: LogIndex) -> bool {
+    index.0.is_multiple_of(ANEW_EACH_ENTRIES)
+}
+
+/// Returns the first reset at or after `index`.
+pub(crate) fn next_reset(index: LogIndex) -> LogIndex {
+    LogIndex(index.0.checked_next_multiple_of(ANEW_EACH_ENTRIES).unwrap_or(u64::MAX))
+}
+
+/// Returns whether the checksum at `later` includes the one at `earlier`. Applying entries never makes different
+/// checksums equal. So if two nodes differed at `earlier` and agree at `later`, one has rebuilt its state.
+pub(crate) fn covers(later: LogIndex, earlier: LogIndex) -> bool {
+    (earlier..=next_reset(earlier)).contains(&later)
+}
+
 /// A CRC32 of all commands and responses of the machine. If the sums of two replicas differ once, they stay
 /// different. So a divergence shows at each later comparison, until the next reset ([`ANEW_EACH_ENTRIES`]).
 #[derive(Debug)]
@@ -126,7 +145,7 @@ impl RunningChecksum {
         let next = |each| index.0.saturating_add(1).checked_next_multiple_of(each);
         let points = [self.point_each_entries, ANEW_EACH_ENTRIES].into_iter().filter_map(next);
         self.next_point = points.min().unwrap_or(u64::MAX);
-        let begins_anew = index.0.is_multiple_of(ANEW_EACH_ENTRIES);
+        let begins_anew = is_reset(index);
         if !begins_anew && !index.0.is_multiple_of(self.point_each_entries) {
             return None;
         }

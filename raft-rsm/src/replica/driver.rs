@@ -65,7 +65,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use raft_core::{Effects, EntryId, Incarnation, Node, NodeId, Role, Term};
+use raft_core::{Effects, EntryId, Incarnation, LogIndex, Node, NodeId, Role, Term};
 
 use self::apply_schedule::ApplySchedule;
 use self::callers::Callers;
@@ -85,9 +85,11 @@ use crate::error::{ProposeError, StopReason};
 use crate::identity::node_span;
 use crate::options::Options;
 use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
+use crate::replica::bookmark::Bookmark;
 use crate::replica::intake::{Batch, Intake, Pending};
 use crate::replica::machine::Machine;
 use crate::replica::mailbox::Alert;
+use crate::replica::program_check::ProgramCheck;
 use crate::replica::snapshot_transfer::receiving::Staging;
 use crate::runtime::Job;
 use crate::transport::Packet;
@@ -124,6 +126,17 @@ pub(crate) struct Stored {
     pub(crate) was_member: bool,
     /// A voter of the cluster that the node was created to join. Only a host knows one.
     pub(crate) known_voter: Option<(NodeId, Incarnation)>,
+    /// `None` if the node keeps no baseline.
+    pub(crate) check: Option<Box<ProgramCheck>>,
+}
+
+impl Stored {
+    /// Returns the last entry of the stored state. The node applies only later entries again.
+    fn state_index(&self) -> LogIndex {
+        let bookmark = self.database.as_ref().and_then(|it| it.bookmark.as_ref());
+        let snapshot = self.snapshot.map(|last| last.index);
+        snapshot.max(bookmark.map(Bookmark::index)).unwrap_or_default()
+    }
 }
 
 /// The lists that a round fills and empties. They are empty between two visits, so all drivers of a worker
@@ -209,6 +222,9 @@ impl Driver {
         };
         let check_entries = state.options.divergence_check_entries;
         let mut applier = Box::new(Applier::new(machine, own_version, check_entries, shared));
+        if let Some(check) = &stored.check {
+            applier.check_program(check);
+        }
         if let Some(database) = stored.database {
             applier.continue_from(database, state.options.snapshot_log_bytes);
         }
@@ -256,6 +272,7 @@ impl Driver {
         } else {
             tracing::error!(%node, %reason, "stopped");
         }
+        self.duties.stopping(&mut self.state);
         // The actions that are still queued start before the node stops. If the node stops because it has
         // diverged, these actions include the message that sends its checksum to the other nodes.
         self.start_actions();
@@ -327,7 +344,7 @@ impl Driver {
         self.take_requests(&mut lists.batch.requests);
         let is_review = self.needs_review();
         if is_review {
-            self.review();
+            self.review()?;
         }
         self.start_effects(cx, lists)?;
         self.duties.watch_machine(&mut self.state, self.applying.queue.applied());

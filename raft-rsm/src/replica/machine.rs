@@ -24,6 +24,7 @@ use crate::codec::payload::{
     Deduplicated, Draft, PayloadError, SHORT_BYTES, decode_body, decode_limited,
 };
 use crate::codec::protocol::{ProtocolError, RequestVersions};
+use crate::codec::shape::CommandShapes;
 use crate::panics::catch;
 use crate::versions::{self, FIRST};
 use crate::{Admission, Authorization, Context, Principal, Restorer, SnapshotView, StateMachine};
@@ -136,6 +137,7 @@ pub(crate) trait Machine: Any + Send {
     /// Returns the checks of requests, for a node that runs the state machine version `own`.
     fn validator(&self, own: u32) -> Arc<dyn Validator>;
     fn version(&self) -> u32;
+    fn command_shapes(&self) -> CommandShapes;
     fn never_blocks(&self) -> bool;
     fn advance(&mut self, context: &Context);
     fn recovered(&mut self, context: &Context);
@@ -212,6 +214,10 @@ impl<M: StateMachine> Machine for M {
 
     fn version(&self) -> u32 {
         <M as StateMachine>::version()
+    }
+
+    fn command_shapes(&self) -> CommandShapes {
+        CommandShapes::of::<M::Command>(<M as StateMachine>::version())
     }
 
     fn never_blocks(&self) -> bool {

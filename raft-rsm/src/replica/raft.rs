@@ -515,6 +515,8 @@ pub(crate) fn first_status(
         machine_hangs: false,
         snapshot_refusal: None,
         migration_trial: None,
+        outvoted: Vec::new(),
+        replay_differs_at: None,
         impaired: Vec::new(),
     }
 }

@@ -22,6 +22,7 @@ pub enum Job {
     OpenDatabase,
     DropMachine,
     FreeFile,
+    Baseline,
     /// See [`crate::Storage::write_alone`].
     LoneWrite,
 }
@@ -40,6 +41,7 @@ impl Job {
             Job::OpenDatabase => "open database",
             Job::DropMachine => "drop machine",
             Job::FreeFile => "free file",
+            Job::Baseline => "baseline",
             Job::LoneWrite => "write",
         }
     }

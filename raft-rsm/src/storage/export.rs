@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raft_core::{Entries, Entry, HardState, LogIndex, Write, WriteId};
 
 use super::backup::Source;
+use super::baseline::Baseline;
 use super::data_dir::{DataDir, LOG, Owner, create_dirs};
 use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::log_state::LogState;
@@ -43,6 +44,11 @@ pub(crate) trait Original {
     ) -> Result<Option<Vec<Entry>>, StorageError>;
 
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
+
+    /// Returns the baseline that describes this data, if there is one.
+    fn baseline(&self) -> Option<Baseline> {
+        None
+    }
 }
 
 /// Writes a temporary copy of the replica into a new folder within `parent`, and opens the copy as the source

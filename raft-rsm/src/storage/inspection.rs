@@ -12,6 +12,7 @@ use std::{fmt, io};
 use raft_core::{Configuration, Entry, EntryId, LogIndex, Restored};
 
 use super::backup::file_list;
+use super::baseline::{Baseline, BaselineFile};
 use super::data_dir::{self, IDENTITY, LOG, Owner, SNAPSHOTS};
 use super::export::Original;
 use super::fs::{FileSystem, ReadOnly};
@@ -229,6 +230,10 @@ impl Original for Inspection {
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
         let Some(file) = &self.snapshot else { return Ok(None) };
         Ok(Some(Box::new(snapshots::read(&*self.fs, file.path.clone(), file.last)?)))
+    }
+
+    fn baseline(&self) -> Option<Baseline> {
+        BaselineFile::new(Arc::clone(&self.fs), self.dir.clone()).read(self.identity.incarnation)
     }
 }
 

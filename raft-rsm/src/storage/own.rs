@@ -39,6 +39,7 @@ pub(super) use self::dir::FOLDER;
 use self::dir::OwnDir;
 pub(crate) use self::dir::{Found, OWNER};
 use super::backup::Source;
+use super::baseline::BaselineFile;
 use super::data_dir::{Owner, check_belongs};
 use super::export::{self, Original};
 use super::log_state::LogState;
@@ -142,6 +143,10 @@ impl OwnStorage {
         let identities = [&owner.identity].into_iter().chain(&owner.former);
         let folder = StateFolder::new(Arc::clone(&self.dir.env.fs), self.path());
         folder.with_clusters(identities.map(|identity| identity.cluster).collect())
+    }
+
+    pub(crate) fn baseline_file(&self) -> BaselineFile {
+        BaselineFile::new(Arc::clone(&self.dir.env.fs), self.path().to_owned())
     }
 
     /// Checks whether the node can rebuild its state from this storage and its database. `database` is the

@@ -84,6 +84,7 @@ impl Applier {
                 self.watched(place, |applier| applier.apply_one(entry, caller))?;
                 self.applied = entry.id;
                 self.shared.queue.set_applied(index);
+                self.check_responses()?;
                 if let Some(point) = self.checksum.passed(index) {
                     self.report_checksum(point);
                 }
@@ -221,7 +222,7 @@ impl Applier {
                     response: caller.map(|_| &mut response),
                 };
                 self.apply_command(&context, payload.body, command, key)
-                    .map_err(|error| unreadable(*error))?;
+                    .map_err(|error| self.explain(unreadable(*error)))?;
                 Outcome::Response(response)
             }
             Step::Done(outcome) => {

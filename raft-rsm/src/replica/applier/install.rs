@@ -18,9 +18,10 @@ use std::fmt;
 use futures::channel::oneshot;
 use raft_core::SnapshotMeta;
 
-use super::Applier;
 use super::snapshot::unreadable;
+use super::{Applier, Report};
 use crate::codec::image::ImageHeader;
+use crate::codec::shape::StateShapes;
 use crate::error::StopReason;
 use crate::replica::sessions::Sessions;
 use crate::state_machine::Replace;
@@ -32,6 +33,7 @@ pub(crate) struct Staged {
     pub(crate) header: ImageHeader,
     pub(crate) sessions: Sessions,
     pub(crate) replace: Replace<dyn Any>,
+    pub(crate) shapes: StateShapes,
 }
 
 impl fmt::Debug for Staged {
@@ -50,9 +52,10 @@ pub(crate) enum Installed {
 
 impl Applier {
     pub(super) fn replace_state(&mut self, staged: Staged) -> Result<(), StopReason> {
-        let Staged { meta, header, sessions, replace } = staged;
+        let Staged { meta, header, sessions, replace, shapes } = staged;
         versions::read_in(header.version, || replace(&mut *self.machine))
             .map_err(|error| unreadable(meta.last, &error))?;
+        self.shared.queue.report(Report::StateShapes(meta.last, shapes));
         self.set_state(meta, header, sessions);
         Ok(())
     }

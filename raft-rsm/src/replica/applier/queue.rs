@@ -12,6 +12,7 @@ use futures::channel::oneshot;
 use raft_core::{Applies, Entries, EntryId, LogIndex, SnapshotMeta};
 
 use super::{Applier, Frozen, Installed, Staged};
+use crate::codec::shape::StateShapes;
 use crate::codec::state::UnfitState;
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
@@ -102,6 +103,10 @@ pub(crate) enum Report {
     Applied { last: EntryId, summary: Summary, entries: Entries },
     /// The running checksum at an index at which the replicas compare their states.
     Checksum(ChecksumPoint),
+    /// The running checksum after the entry `id`, for the baseline.
+    Responses { id: EntryId, checksum: u32 },
+    /// The types in the snapshot up to this entry, for the baseline.
+    StateShapes(EntryId, StateShapes),
     /// The state contains the snapshot up to `last`. `image_bytes` is 0 if no image had to be read.
     Restored { last: EntryId, image_bytes: u64, summary: Summary },
     /// The applier pauses until the entry at this index is committed and on disk: see [`Queue::resume`].
@@ -139,6 +144,8 @@ pub(crate) struct Summary {
     pub(crate) library_version: u32,
     /// The number that the applier adds to a log index before the machine sees it.
     pub(crate) skipped: u64,
+    /// The running checksum after the reported entry, if it is known and the node keeps a baseline.
+    pub(crate) checksum: Option<u32>,
 }
 
 /// The queues in both directions, and the applier itself while it is idle.

@@ -9,6 +9,7 @@ use raft_core::{EntryId, LogIndex, SnapshotMeta};
 
 use super::{Applier, Report, report_panic};
 use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
+use crate::codec::shape;
 use crate::codec::state::UnfitState;
 use crate::error::{StopReason, with_causes};
 use crate::replica::bookmark::read_state;
@@ -111,7 +112,7 @@ impl Applier {
         let meta = reader.meta().clone();
         let mut image = BufReader::with_capacity(IMAGE_BUFFER_BYTES, reader);
         let (header, sessions) = read_state(&mut image, self.own_version)?;
-        versions::read_in(header.version, || self.machine.restore(&mut image))?;
+        self.restore_machine(meta.last, header.version, &mut image)?;
         self.set_state(meta, header, sessions);
         Ok(())
     }
@@ -121,7 +122,16 @@ impl Applier {
         let replaces = self.shared.storage.on_host().is_some_and(|it| it.0.needs_new_snapshot());
         if self.save_for_snapshot(if replaces { LogIndex::ZERO } else { after })? {
             let frozen = self.freeze();
-            self.store(self.has_database, |storage, free| write_snapshot(storage, free, frozen));
+            let for_shapes = self.replay.is_some().then(|| Arc::clone(&self.shared.queue));
+            self.store(self.has_database, |storage, free| {
+                let write = || write_snapshot(storage, free, frozen);
+                let Some(queue) = for_shapes else { return write() };
+                let (written, shapes) = shape::while_writing(write);
+                if let Ok(Report::SnapshotTaken { meta, .. }) = &written {
+                    queue.report(Report::StateShapes(meta.last, shapes));
+                }
+                written
+            });
         }
         Ok(())
     }

@@ -252,6 +252,8 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         | Report::SnapshotDoesNotFit { .. }
         | Report::SnapshotRefused(_)
         | Report::Checksum(_)
+        | Report::Responses { .. }
+        | Report::StateShapes(..)
         | Report::DatabaseFull(_)
         | Report::WaitsForLog(_)
         | Report::MigrationsTried(_)

@@ -13,15 +13,17 @@ use raft_core::{Applies, Configuration, Entry, NodeId, SnapshotMeta};
 
 use super::{Applier, Shared};
 use crate::codec::image::STUB_BYTES;
+use crate::codec::shape;
 use crate::panics::catch;
 use crate::replica::bookmark::read_state;
 use crate::replica::intake::Intake;
 use crate::replica::machine::Machine;
+use crate::replica::program_check::{Acceptance, ProgramCheck};
 use crate::replica::tasks::Tasks;
 use crate::runtime::ThreadRuntime;
 use crate::storage::export::{Original, STEP_BYTES};
 use crate::storage::{Inspection, MemoryStorage, StorageError};
-use crate::{Options, Quoted, StateMachine, versions, with_causes};
+use crate::{Options, Quoted, StateMachine, with_causes};
 
 const HAS_DATABASE: &str = "a trial restore needs a state in memory, but this state is in a database; to \
                             test the backup, restore it into a spare directory, and start a node there";
@@ -40,6 +42,9 @@ impl Inspection {
     /// then takes a snapshot in memory and restores that too, because a restored node soon depends on its
     /// own snapshots. So the call needs memory for the image and for up to two copies of the state.
     ///
+    /// The call also compares your program with the one that has written the data, as the start of a node does: see
+    /// [`Options::accept_change`]. If a node would only warn, the call logs that warning through `tracing`.
+    ///
     /// ```no_run
     /// # use raft_rsm::{StateMachine, storage::{Inspection, StorageError}};
     /// # fn check<Counter: StateMachine + Default>() -> Result<(), StorageError> {
@@ -50,7 +55,9 @@ impl Inspection {
     ///
     /// # Errors
     /// The data is damaged, or comes from a group with another machine. Or the machine cannot read a snapshot
-    /// or a command, or panics. A machine with a [database](StateMachine::database) is refused, and its
+    /// or a command, would misread one, gives other responses than a confirmed first run, skips a stored key
+    /// inside [`SelfDescribing`](crate::SelfDescribing), or panics.
+    /// A machine with a [database](StateMachine::database) is refused, and its
     /// database is neither opened nor changed.
     pub fn try_restore<M: StateMachine>(&self, machine: M) -> Result<M, StorageError> {
         let restored = self.restore_any(M::service_name(), Trial::of(Box::new(machine)))?;
@@ -80,37 +87,15 @@ impl Trial {
             return Ok(None);
         }
         let refused = |problem: &str| StorageError::refused(&data.place(), problem);
-        let unreadable = |problem: String| {
-            refused(&format!(
-                "this program cannot restore it: {problem}; keep this data, and use a program that can read it"
-            ))
-        };
-        let (owner, log) = data.log()?;
-        if owner.lost.is_some() {
-            return Err(refused("its repair is not complete; use the data of another node"));
-        }
         let mut applier = Applier::without_node(self.machine);
-        if let Some(image) = data.image()? {
-            if image.len_bytes() == STUB_BYTES {
-                return Err(unreadable(
-                    "its state is in a database, but the machine has none".into(),
-                ));
-            }
-            let meta = image.meta().clone();
-            let last = meta.last;
-            let loaded = applier.try_image(meta, &mut BufReader::new(image));
-            loaded
-                .map_err(|problem| unreadable(format!("the snapshot up to {last}: {problem}")))?;
-        }
-        // A snapshot from a leader replaces a log that lacks the snapshot's last entry (§7).
-        let last =
-            if log.terms.contains(applier.applied) { log.terms.last() } else { applier.applied };
-        while applier.applied.index < last.index {
-            let entries = data.entries(applier.applied.index.next(), last.index, STEP_BYTES)?;
-            let entries = entries.filter(|entries| !entries.is_empty());
-            let entries =
-                entries.ok_or_else(|| refused("its log has changed; try a backup of it"))?;
-            applier.try_entries(entries).map_err(unreadable)?;
+        let (restored, skipped) = shape::skipped_keys(|| applier.try_data(data));
+        let check = restored?;
+        if let Some(keys) = skipped.filter(|_| !check.is_accepted) {
+            return Err(refused(&format!(
+                "this program would lose stored values: {keys}; give a renamed field its stored name with \
+                 `#[serde(rename)]`, or {}",
+                check.remedy
+            )));
         }
         applier.try_next_snapshot().map_err(|problem| {
             refused(&format!(
@@ -135,10 +120,54 @@ impl Applier {
         Applier::new(machine, version, options.divergence_check_entries, shared)
     }
 
+    /// Restores the snapshot, and applies the later entries.
+    fn try_data(&mut self, data: &dyn Original) -> Result<ProgramCheck, StorageError> {
+        let refused = |problem: &str| StorageError::refused(&data.place(), problem);
+        let unreadable = |problem: String| {
+            refused(&format!(
+                "this program cannot restore it: {problem}; keep this data, and use a program that can read it"
+            ))
+        };
+        let (owner, log) = data.log()?;
+        if owner.lost.is_some() {
+            return Err(refused("its repair is not complete; use the data of another node"));
+        }
+        let image = data.image()?;
+        let log =
+            log.restored(owner.identity.incarnation, image.as_ref().map(|it| it.meta().clone()));
+        let acceptance = Acceptance::new(None, self.shared.tasks.runtime.wall_time());
+        let check =
+            ProgramCheck::begin(data.baseline(), &log, self.machine.command_shapes(), acceptance)
+                .map_err(|problem| refused(&problem))?;
+        self.check_program(&check);
+        if let Some(image) = image {
+            if image.len_bytes() == STUB_BYTES {
+                return Err(unreadable(
+                    "its state is in a database, but the machine has none".into(),
+                ));
+            }
+            let meta = image.meta().clone();
+            let last = meta.last;
+            let loaded = self.try_image(meta, &mut BufReader::new(image));
+            loaded
+                .map_err(|problem| unreadable(format!("the snapshot up to {last}: {problem}")))?;
+        }
+        // A snapshot from a leader replaces a log that lacks the snapshot's last entry (§7).
+        let last = if log.terms.contains(self.applied) { log.terms.last() } else { self.applied };
+        while self.applied.index < last.index {
+            let entries = data.entries(self.applied.index.next(), last.index, STEP_BYTES)?;
+            let entries = entries.filter(|entries| !entries.is_empty());
+            let entries =
+                entries.ok_or_else(|| refused("its log has changed; try a backup of it"))?;
+            self.try_entries(entries).map_err(unreadable)?;
+        }
+        Ok(check)
+    }
+
     fn try_image(&mut self, meta: SnapshotMeta, image: &mut dyn Read) -> Result<(), String> {
         let describe = |error: io::Error| with_causes(&error);
         let (header, sessions) = read_state(image, self.own_version).map_err(describe)?;
-        let restore = || versions::read_in(header.version, || self.machine.restore(image));
+        let restore = || self.restore_machine(meta.last, header.version, image);
         catch("`StateMachine::restore`", restore)?.map_err(describe)?;
         self.set_state(meta, header, sessions);
         Ok(())
@@ -156,6 +185,7 @@ impl Applier {
     }
 
     fn try_next_snapshot(&mut self) -> Result<(), String> {
+        self.replay = None;
         let mut image = Vec::new();
         let written =
             catch("`StateMachine::snapshot`", || self.freeze().write_to(&mut image, true))?;

@@ -71,6 +71,10 @@ impl ApplySchedule {
             self.is_urgent = true;
         }
         let Some(commits) = &mut self.commits else { return };
+        // If the applier refuses the replay, the database must still be as the previous program has left it.
+        if state.checks_replay() {
+            return;
+        }
         self.queue.set_durable(durable());
         if commits.take_due(state, self.queue.awaits_commit()) {
             self.push(Work::Commit);

@@ -34,7 +34,8 @@
 //! | `catch_up.rs` | shows the progress of followers that are behind, and warns if one gains nothing |
 //! | `followers.rs` | knows when each follower has last answered, and which ones are silent |
 //! | `routes.rs` | tells the transport the addresses of the members; runs in the effects phase |
-//! | `divergence.rs` | compares checksums of the state with the other members; reacts only to inputs |
+//! | `divergence.rs` | compares checksums of the state with the other members, and keeps an outvoted node out |
+//! | `recording.rs` | records checksums and types, with which the next start compares its program |
 
 mod apply_stall;
 mod catch_up;
@@ -48,6 +49,7 @@ mod health;
 mod identity_check;
 mod membership;
 mod priorities;
+mod recording;
 mod removal;
 mod routes;
 mod shutdown;
@@ -68,7 +70,7 @@ use raft_core::{Configuration, LogIndex, NodeId};
 use self::apply_stall::ApplyStall;
 use self::catch_up::CatchUps;
 use self::disk_space::DiskSpace;
-use self::divergence::Comparison;
+use self::divergence::DivergenceCheck;
 use self::followers::Followers;
 use self::gate::Gate;
 pub(super) use self::gate::Hold;
@@ -77,6 +79,7 @@ use self::identity_check::IdentityCheck;
 pub(crate) use self::identity_check::was_member;
 use self::membership::Membership;
 use self::priorities::Priorities;
+use self::recording::Recording;
 use self::removal::Removal;
 use self::routes::Routes;
 use self::shutdown::Shutdown;
@@ -133,7 +136,10 @@ pub(crate) struct Duties {
     catch_ups: CatchUps,
     followers: Followers,
     routes: Routes,
-    divergence: Comparison,
+    /// `None` until there is a checksum to compare, so that an idle replica stays small.
+    divergence: Option<Box<DivergenceCheck>>,
+    /// `None` if the node keeps no baseline.
+    recording: Option<Box<Recording>>,
     /// The earliest deadline that the duties returned in their last run. `None` if the duties must run again at
     /// once.
     deadline: Option<Duration>,
@@ -155,7 +161,7 @@ impl Duties {
         listed: Option<Vec<NodeId>>,
         random: u64,
     ) -> Duties {
-        Duties {
+        let duties = Duties {
             gate: Gate::new(machine.has_database, state),
             storage_check: StorageCheck::default(),
             identity: listed.map(|listed| Box::new(IdentityCheck::new(listed, stored, state))),
@@ -185,11 +191,32 @@ impl Duties {
             catch_ups: CatchUps::default(),
             followers: Followers::default(),
             routes: Routes::default(),
-            divergence: Comparison::new(state.node.id()),
+            divergence: DivergenceCheck::at_start(stored, state),
+            recording: stored
+                .check
+                .as_ref()
+                .map(|it| Recording::new(it, stored.state_index(), state)),
             deadline: None,
             deadline_asleep: NEVER,
             upgrade_at: NEVER,
-        }
+        };
+        duties.set_vote_limit(state);
+        duties
+    }
+
+    /// An outvoted node gets a limit that no log reaches, so that it neither campaigns nor votes.
+    fn set_vote_limit(&self, state: &mut State) {
+        let (last, index) = self.identity.as_ref().map(|it| it.vote_limit()).unwrap_or_default();
+        state.node.set_vote_limit(last, if state.is_outvoted { LogIndex(u64::MAX) } else { index });
+    }
+
+    fn divergence(&mut self, state: &State) -> &mut DivergenceCheck {
+        self.divergence.get_or_insert_with(|| DivergenceCheck::new(state.node.id()))
+    }
+
+    /// Runs the only duty that can stop the node. The driver calls this before [`Duties::run`].
+    pub(super) fn compare_states(&mut self, state: &mut State) -> Result<(), StopReason> {
+        self.divergence.as_mut().map_or(Ok(()), |divergence| divergence.run(state))
     }
 
     /// Returns whether [`Duties::run`] may do anything. The result is valid only if all inputs since the last
@@ -209,6 +236,7 @@ impl Duties {
             || self.snapshots.has_work(state, &self.disk_space)
             || self.catch_ups.has_work(state)
             || self.followers.has_work(state)
+            || self.recording.as_ref().is_some_and(|recording| recording.has_work(state))
     }
 
     /// Returns those results of the duties that affect the status or the core. To check a light step, the
@@ -267,6 +295,7 @@ impl Duties {
     ) {
         let check_at = self.storage_check.run(state);
         let identity_at = self.identity.as_mut().map_or(NEVER, |identity| identity.run(state));
+        self.set_vote_limit(state);
         self.upgrade_at = self.upgrade.run(state);
         let disk_at = self.disk_space.run(state);
         let followers_at = self.followers.run(state);
@@ -295,6 +324,10 @@ impl Duties {
             self.sending.run(state, &self.snapshots),
             self.snapshots.run(state, callers, &self.disk_space, &self.sending),
             self.catch_ups.run(state, &self.sending, &self.snapshots, chunks),
+            self.divergence.as_ref().map_or(NEVER, |divergence| divergence.deadline),
+            self.recording.as_mut().map_or(NEVER, |recording| {
+                recording.run(self.snapshots.last().index, self.divergence.as_deref(), state)
+            }),
         ];
         if succession::core_may_hand_over(state) {
             self.update_health(state);

@@ -5,6 +5,7 @@ use std::task::Context;
 
 use raft_core::{Effects, SendSnapshot};
 
+use super::requests::redirection;
 use super::state::Action;
 use super::{Driver, Lists};
 use crate::error::StopReason;
@@ -80,6 +81,7 @@ impl Driver {
                     let freeze = |sender| self.applying.push(Work::Freeze(sender));
                     io.send_snapshot(to, transfer, answers, location, freeze, &self.state.options);
                 }
+                Action::SaveBaseline(baseline) => io.save_baseline(baseline),
                 Action::Queue(work) => self.applying.push(*work),
             }
         }
@@ -136,7 +138,9 @@ impl Driver {
         // `Node::handed_out` cannot replace `queued` here: it includes a received snapshot before
         // the applier is told to restore that snapshot.
         let ready = callers.queries.ready(state.queued);
-        if !ready.is_empty() {
+        if state.is_outvoted {
+            callers.queries.fail(ready, &redirection(state));
+        } else if !ready.is_empty() {
             self.meter.confirmed(&ready, state.now);
             self.applying.push_queries(ready);
         }

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
+use raft_core::{EntryId, Envelope, Input, Message, NodeId};
 
 use super::peer_message::PeerMessage;
 use super::{Driver, Lists, Round, review};
@@ -126,12 +126,14 @@ impl Driver {
                         state.fencing_number = last.index.0.saturating_add(summary.skipped);
                     }
                 }
-                self.applied(last.index, summary);
+                self.applied(last, summary);
             }
             Report::Checksum(point) => duties.checksum_computed(point, state)?,
+            Report::Responses { id, checksum } => duties.responses_computed(id, checksum),
+            Report::StateShapes(last, shapes) => duties.state_traced(last, shapes),
             Report::Restored { last, image_bytes, summary } => {
                 duties.restored(last, image_bytes, state);
-                self.applied(last.index, summary);
+                self.applied(last, summary);
             }
             Report::WaitsForLog(index) => self.applying.resume_at = Some(index),
             Report::SnapshotTaken { meta, image_bytes } => {
@@ -156,8 +158,9 @@ impl Driver {
         Ok(())
     }
 
-    fn applied(&mut self, index: LogIndex, summary: Summary) {
-        let Summary { time, has_new_time, due, usage, version, library_version, skipped: _ } =
+    fn applied(&mut self, last: EntryId, summary: Summary) {
+        let index = last.index;
+        let Summary { time, has_new_time, due, usage, version, library_version, checksum, .. } =
             summary;
         let state = &mut self.state;
         if version > state.in_force.machine {
@@ -174,6 +177,7 @@ impl Driver {
         }
         state.clock.told(time, due);
         state.applied = state.applied.max(index);
+        self.duties.applied(last, checksum);
         state.node.step(Input::Applied(index));
     }
 

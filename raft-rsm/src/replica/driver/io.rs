@@ -27,6 +27,7 @@ use crate::replica::tasks::Tasks;
 use crate::runtime::Job;
 use crate::status::Status;
 use crate::storage::StorageError;
+use crate::storage::baseline::{Baseline, BaselineFile};
 use crate::sync::{Pace, Permits};
 use crate::transport::request::status_of;
 use crate::transport::{Connector, Packet, SnapshotChunk};
@@ -63,6 +64,8 @@ pub(crate) struct Io {
     chunks: Option<Arc<Chunks>>,
     /// Set if the machine has a [`crate::Restorer`].
     pub(super) staging: Option<Arc<Staging>>,
+    /// Set if the node has a data directory of its own.
+    pub(crate) baseline: Option<Arc<BaselineFile>>,
     pace: Arc<Pace>,
     /// On a host: the semaphore that limits how many snapshots its replicas send at once.
     shared_senders: Option<Arc<Permits>>,
@@ -90,6 +93,7 @@ impl Io {
             calls: None,
             chunks: None,
             staging: None,
+            baseline: None,
             pace,
             shared_senders,
             stop,
@@ -186,6 +190,19 @@ impl Io {
         self.calls
             .get_or_insert_default()
             .push(async move { Completion::FreeSpace(storage.room_bytes().await) }.boxed());
+    }
+
+    pub(super) fn save_baseline(&self, baseline: Box<Baseline>) {
+        if let Some(file) = self.baseline.clone()
+            && file.queue(baseline)
+        {
+            // The storage keeps the data directory locked.
+            let storage = Arc::clone(&self.parts.storage);
+            self.tasks.spawn_job(Job::Baseline, move || {
+                file.write_queued();
+                drop(storage);
+            });
+        }
     }
 
     pub(super) fn send(&self, packet: Packet) {

@@ -19,6 +19,13 @@ const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
 const RESEND: LogIndex = LogIndex(u64::MAX - 5);
 const IMPAIRED: LogIndex = LogIndex(u64::MAX - 6);
+const COMPARED: LogIndex = LogIndex(u64::MAX - 7);
+/// These tags take only the highest byte. The other bytes hold a log index.
+const TAG_BITS: u64 = 0xff << 56;
+const RESTARTED: u64 = 0xf0 << 56;
+const OUTVOTED: u64 = 0xf1 << 56;
+const RESPONSES_QUESTION: u64 = 0xf2 << 56;
+const RESPONSES_ANSWER: u64 = 0xf3 << 56;
 /// The 2^33 indexes from this one on encode [`SupportedVersions`]. The index is `PROGRAM + 2^17 * migrations +
 /// 2 * library`, plus 1 if `holds_library_back` is set. Release 0.1.3 reads `migrations` as a part of a high
 /// library version. That is harmless, because it activates no version above its own.
@@ -76,6 +83,15 @@ impl SupportedVersions {
 pub(crate) enum PeerMessage {
     /// A checksum of the sender's state.
     Checksum(ChecksumPoint),
+    /// The sender has restarted, so its earlier checksums are void. It asks for the checksums from this index on.
+    Restarted(LogIndex),
+    /// Ends the answer to `Restarted`.
+    Compared,
+    /// A majority had this checksum, and the receiver had another one.
+    Outvoted(ChecksumPoint),
+    /// A checksum for the sender's baseline. It stops no node. The receiver answers with its own checksum.
+    ResponsesQuestion(ChecksumPoint),
+    ResponsesAnswer(ChecksumPoint),
     /// Asks for the receiver's state machine version and library version.
     VersionQuestion {
         /// Whether the sender can read all of [`SupportedVersions`]. If not, the answer must be
@@ -140,13 +156,31 @@ impl PeerMessage {
             CHOSEN => PeerMessage::Chosen,
             RESEND => PeerMessage::Resend,
             IMPAIRED => PeerMessage::Impaired(impairment_of(checksum)),
-            _ => PeerMessage::Checksum(ChecksumPoint { index, checksum }),
+            COMPARED => PeerMessage::Compared,
+            LogIndex(tagged) => {
+                let point = ChecksumPoint { index: LogIndex(tagged & !TAG_BITS), checksum };
+                match tagged & TAG_BITS {
+                    RESTARTED => PeerMessage::Restarted(point.index),
+                    OUTVOTED => PeerMessage::Outvoted(point),
+                    RESPONSES_QUESTION => PeerMessage::ResponsesQuestion(point),
+                    RESPONSES_ANSWER => PeerMessage::ResponsesAnswer(point),
+                    _ => PeerMessage::Checksum(ChecksumPoint { index, checksum }),
+                }
+            }
         }
     }
 
     pub(super) fn encode(self, from: NodeId, to: NodeId) -> Packet {
+        let tagged = |tag: u64, index: LogIndex| LogIndex(tag | (index.0 & !TAG_BITS));
         let (index, checksum) = match self {
             PeerMessage::Checksum(point) => (point.index, point.checksum),
+            PeerMessage::Restarted(index) => (tagged(RESTARTED, index), 0),
+            PeerMessage::Compared => (COMPARED, 0),
+            PeerMessage::Outvoted(it) => (tagged(OUTVOTED, it.index), it.checksum),
+            PeerMessage::ResponsesQuestion(it) => {
+                (tagged(RESPONSES_QUESTION, it.index), it.checksum)
+            }
+            PeerMessage::ResponsesAnswer(it) => (tagged(RESPONSES_ANSWER, it.index), it.checksum),
             PeerMessage::VersionQuestion { knows_programs } => {
                 (VERSION_QUESTION, if knows_programs { KNOWS_PROGRAMS } else { 1 })
             }
@@ -190,6 +224,11 @@ mod tests {
         let migrating = SupportedVersions { migrations: Some(shortened(0x7_0009)), ..held_back };
         for (message, index, checksum) in [
             (PeerMessage::Checksum(point), 9, 7),
+            (PeerMessage::Restarted(point.index), 0xf000_0000_0000_0009, 0),
+            (PeerMessage::Compared, u64::MAX - 7, 0),
+            (PeerMessage::Outvoted(point), 0xf100_0000_0000_0009, 7),
+            (PeerMessage::ResponsesQuestion(point), 0xf200_0000_0000_0009, 7),
+            (PeerMessage::ResponsesAnswer(point), 0xf300_0000_0000_0009, 7),
             (PeerMessage::VersionQuestion { knows_programs: false }, u64::MAX, 1),
             (PeerMessage::VersionQuestion { knows_programs: true }, u64::MAX, u32::MAX),
             (PeerMessage::VersionAnswer(SupportedVersions::released(3)), u64::MAX - 1, 3),

@@ -6,11 +6,17 @@ use std::mem;
 use super::Driver;
 use super::callers::Swept;
 use super::proposals::Proposal;
+use super::state::State;
 use crate::consistency::Consistency;
 use crate::error::{ConfirmError, QueryError};
 use crate::replica::applier::{Query, Work};
 use crate::replica::request::{ConfirmCaller, Request};
 use crate::replica::responder::Form;
+
+/// Returns the error that sends a client to another node.
+pub(super) fn redirection(state: &State) -> QueryError {
+    QueryError::NotLeader { leader: state.node.leader().filter(|id| *id != state.node.id()) }
+}
 
 impl Driver {
     pub(super) fn take_requests(&mut self, requests: &mut Vec<Request>) {
@@ -72,7 +78,11 @@ impl Driver {
         }
         self.meter.arrived(proposals, linearizable.len() + by_lease.len() + stale.len());
         self.propose_due();
-        self.applying.push_queries(stale);
+        if self.state.is_unchecked() {
+            self.callers.queries.wait_for_index(self.state.checks_until, stale);
+        } else {
+            self.applying.push_queries(stale);
+        }
         linearizable.append(&mut self.read_by_lease(by_lease));
         self.read_by_index(linearizable);
         self.confirm_leadership(confirmations);
@@ -175,9 +185,7 @@ impl Driver {
         let error = match node.read_index() {
             // The disk is full, so this node can neither store nor apply the entries up to the read index.
             // `NotLeader` sends the client to another node.
-            _ if is_blocked && node.durable() < node.commit() => {
-                QueryError::NotLeader { leader: node.leader().filter(|id| *id != node.id()) }
-            }
+            _ if is_blocked && node.durable() < node.commit() => redirection(state),
             Ok(read) => return self.callers.queries.wait_for_read(read, queries),
             Err(raft_core::ReadError::NoLeader) => QueryError::NotLeader { leader: None },
             // Later versions of the core may have other reasons to refuse a read index.

@@ -18,6 +18,7 @@ use crate::replica::sessions::TableUsage;
 use crate::replica::snapshot_transfer::sending::Answers;
 use crate::replica::wait::Wait;
 use crate::status::Refused;
+use crate::storage::baseline::Baseline;
 use crate::versions;
 
 /// The core, and the related state. This struct is plain data, so a test can give it to any part of the
@@ -39,6 +40,10 @@ pub(crate) struct State {
     pub(crate) queued: LogIndex,
     /// The last entry that the applier has reported as applied.
     pub(crate) applied: LogIndex,
+    /// The applier may still refuse the replay up to this index: see `applier/replay.rs`.
+    pub(super) checks_until: LogIndex,
+    /// Whether a majority has outvoted this node, which has not agreed with it since: see `duties/divergence.rs`.
+    pub(super) is_outvoted: bool,
     /// The latest term in which this node, as the leader, has applied an entry of that term.
     pub(super) up_to_date_in: Option<Term>,
     /// The index of an applied entry of the term `up_to_date_in`, in the numbering of `Context::index`.
@@ -98,6 +103,8 @@ pub(super) enum Action {
         transfer: u64,
         answers: Arc<Answers>,
     },
+    /// Replace the file of the baseline. There is no result.
+    SaveBaseline(Box<Baseline>),
     /// Queue work for the applier.
     Queue(Box<Work>),
 }
@@ -116,6 +123,8 @@ impl State {
             lone_writes: LoneWrites::default(),
             queued: LogIndex::ZERO,
             applied: LogIndex::ZERO,
+            checks_until: LogIndex::ZERO,
+            is_outvoted: false,
             up_to_date_in: None,
             fencing_number: 0,
             usage: TableUsage::default(),
@@ -194,6 +203,15 @@ impl State {
     /// while this is true.
     pub(super) fn is_ahead_of_disk(&self) -> bool {
         self.queued > self.node.durable()
+    }
+
+    pub(super) fn checks_replay(&self) -> bool {
+        self.applied < self.checks_until
+    }
+
+    /// Whether the machine's state may be wrong, so that the node must neither store it nor send its checksums.
+    pub(super) fn is_unchecked(&self) -> bool {
+        self.is_outvoted || self.checks_replay()
     }
 
     pub(super) fn is_member(&self, id: NodeId) -> bool {

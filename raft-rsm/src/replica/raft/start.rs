@@ -12,6 +12,7 @@ use raft_core::{Configuration, Incarnation, Node, NodeId, Restored};
 
 use super::database::Loaded;
 use super::{AnyRaft, Raft, first_status};
+use crate::codec::shape::CommandShapes;
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::backups::Backups;
@@ -19,15 +20,20 @@ use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, was_member};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::{Batch, Completion};
 use crate::replica::machine::Machine;
+use crate::replica::program_check::{Acceptance, ProgramCheck};
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
 use crate::replica::wait::{Wait, WaitKind};
 use crate::replica::worker::{Worker, WorkerHandle};
-use crate::storage::StateFolder;
+use crate::runtime::Job;
+use crate::storage::baseline::BaselineFile;
 use crate::storage::own::OwnStorage;
+use crate::storage::{StateFolder, StorageError};
 use crate::sync::Watcher;
 use crate::transport::Connector;
 use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
+
+const NO_BASELINE: &str = "accept_change needs a node with a data directory of its own";
 
 /// A replica that has a handle, but no driver yet. If this value is dropped before the driver runs,
 /// the handle reports that the replica has stopped.
@@ -161,6 +167,18 @@ impl Starting {
         let options = self.options.clone();
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (mut restored, lost) = storage.load_partial().await?;
+        let baseline = own_storage.as_ref().map(|own| own.baseline_file());
+        let baseline = baseline.or_else(|| BaselineFile::of(&*storage)).map(Arc::new);
+        let check = match &baseline {
+            Some(file) => {
+                let commands = machine.command_shapes();
+                Some(check_program(file, commands, &mut restored, &options, &*runtime).await?)
+            }
+            None if options.accept_change.is_some() => {
+                return Err(StartError::Options(NO_BASELINE));
+            }
+            None => None,
+        };
         let own_version = machine.version().min(options.version_max);
         let log = (&mut restored, lost);
         let folder = own_storage.as_ref().map(|own| own.state_folder());
@@ -215,8 +233,10 @@ impl Starting {
             free_bytes,
             was_member,
             known_voter: self.known_voter,
+            check,
         };
-        let io = Io::new(parts, stop, &options, shared_limits);
+        let mut io = Io::new(parts, stop, &options, shared_limits);
+        io.baseline = baseline;
         let add = move || {
             worker.add(Driver::new(node, options, machine, own_version, stored, io, hosting));
         };
@@ -229,6 +249,27 @@ impl Starting {
         }
         Ok(())
     }
+}
+
+async fn check_program(
+    file: &Arc<BaselineFile>,
+    commands: CommandShapes,
+    log: &mut Restored,
+    options: &Options,
+    runtime: &dyn Runtime,
+) -> Result<Box<ProgramCheck>, StorageError> {
+    let own = log.incarnation;
+    let reader = Arc::clone(file);
+    let found = Job::Baseline.run(runtime, move || reader.read(own)).await;
+    let found = found.map_err(|_| StorageError::Stopped)?;
+    let acceptance = Acceptance::new(options.accept_change, runtime.wall_time());
+    let mut check = ProgramCheck::begin(found, log, commands, acceptance)
+        .map_err(|problem| StorageError::refused(&file.dir, problem))?;
+    if options.divergence_check_entries == 0 {
+        check.ignore_responses();
+    }
+    check.raise_commit(log);
+    Ok(Box::new(check))
 }
 
 /// Starts a single node whose storage and transport are open already.

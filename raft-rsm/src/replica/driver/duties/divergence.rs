@@ -1,84 +1,226 @@
 //! Compares the replicas' states at regular log indexes: see `Options::divergence_check_entries`.
 //!
-//! At each such index, a replica sends a checksum of its state once to each
-//! other replica. If a replica receives a checksum that differs from its own, it answers with its own
-//! checksum. One delivered packet is therefore enough for both replicas to notice a divergence. A lost
-//! checksum is not sent again, because the next checksum shows the same divergence. An idle cluster
-//! therefore sends no checksums.
+//! At each such index, a replica sends a checksum of its state once to each other replica. A replica that receives
+//! another checksum than its own answers with its own. A lost checksum is not sent again, because the next one shows
+//! the same divergence. After a restart, a replica compares all entries that it applies again.
+//!
+//! Invariant: an outvoted node stays out until its state agrees again. Suppose that a supervisor restarted it, and
+//! that it then served. The rollout of a wrong program would go on, and outvote the last correct node. So the node
+//! notes in its baseline that it was outvoted. The other members remember it too, and tell the node, because a host
+//! keeps no baseline.
+//!
+//! While `State::is_outvoted` is set, the node applies entries. But it answers no query, takes no part in elections,
+//! takes no snapshot, and sends no checksum.
 
-use std::collections::{BTreeMap, VecDeque};
+mod comparison;
 
-use raft_core::{Configuration, LogIndex, Member, NodeId};
+use std::time::Duration;
 
+use raft_core::{LogIndex, NodeId};
+
+pub(super) use self::comparison::is_majority;
+use self::comparison::{Comparison, Finding, Heard};
+use super::NEVER;
 use crate::error::StopReason;
 use crate::replica::checksum::{ANEW_EACH_ENTRIES, ChecksumPoint};
+use crate::replica::driver::Stored;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
-use crate::status::Divergence;
+use crate::status::Status;
+use crate::storage::baseline::Outvoted;
 
-/// This node keeps at most this many of its own checksums, and the other members' checksums at the same
-/// indexes. It also keeps up to this many checksums per member at indexes that it has not reached yet.
-const POINTS_MAX: usize = 8;
+/// How often a restarted node asks a member for its checksums. The pause doubles each time. A member of an earlier
+/// release never answers, and a member that is down asks by itself when it starts.
+const QUESTIONS_MAX: u32 = 6;
 
-/// The checksums of this node and of the other members.
-#[derive(Debug)]
-pub(super) struct Comparison {
-    id: NodeId,
-    /// The index of this node's latest checksum. Restoring a snapshot raises it to the index of the
-    /// snapshot's last entry.
-    last: LogIndex,
-    /// The latest checksums of this node.
-    own: VecDeque<ChecksumPoint>,
-    /// The checksums of the other members, at the indexes of `own` and at later ones.
-    heard: BTreeMap<NodeId, BTreeMap<LogIndex, u32>>,
-    /// The latest index at which this node agreed with a majority.
-    agreed: Option<LogIndex>,
-    /// The members that differ from this node, each with the first index at which it differed.
-    differing: BTreeMap<NodeId, LogIndex>,
-    /// Whether a [`Finding::Split`] was reported and still holds.
-    is_split: bool,
+/// How long a node that still differs after a restart waits before it stops again, beyond one election timeout.
+/// The majority may have been wrong, and may since have returned to this node's program.
+const NEW_MAJORITY_WAIT: Duration = Duration::from_secs(2);
+
+/// The time between two reminders to an outvoted member. A member that agrees again says so in its answer.
+const REMIND_EACH: Duration = Duration::from_secs(5);
+
+pub(super) struct DivergenceCheck {
+    comparison: Comparison,
+    /// The last entry of the state that the node had stored when it started.
+    started_at: LogIndex,
+    /// No divergence up to this index concerns the present state. That state has come from a leader's snapshot, or
+    /// has a baseline which says so.
+    trusted_until: LogIndex,
+    /// Set while this node is outvoted.
+    outvoted: Option<Outvoted>,
+    /// When this node stops, unless a majority agrees with it.
+    stop_at: Option<Duration>,
+    /// The members that have not compared their checksums with this node since its start.
+    unanswered: Vec<NodeId>,
+    questions: u32,
+    ask_at: Duration,
+    remind_at: Duration,
+    pub(super) deadline: Duration,
 }
 
-/// A new result of a comparison.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Finding {
-    /// The checksum of `peer` differs from that of this node. A majority agrees with this node, or
-    /// no majority is known.
-    Differs { peer: NodeId, index: LogIndex },
-    /// All voters have sent their checksums, and there is no majority for any checksum.
-    Split { index: LogIndex },
-    /// A majority agrees on a checksum that differs from that of this node.
-    Outvoted { index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32 },
-}
+impl DivergenceCheck {
+    /// Creates the check of a node that had no checksum before its start.
+    pub(super) fn new(id: NodeId) -> Box<DivergenceCheck> {
+        Box::new(DivergenceCheck {
+            comparison: Comparison::new(id),
+            started_at: LogIndex::ZERO,
+            trusted_until: LogIndex::ZERO,
+            outvoted: None,
+            stop_at: None,
+            unanswered: Vec::new(),
+            questions: 0,
+            ask_at: Duration::ZERO,
+            remind_at: Duration::ZERO,
+            deadline: NEVER,
+        })
+    }
 
-/// The results of comparing this node's state with a checksum that another member has
-/// sent.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Heard {
-    findings: Vec<Finding>,
-    /// This node's checksum at the index of the received checksum, if the two differ. This node sends the
-    /// checksum back, because the other member may have missed the first transmission.
-    answer: Option<ChecksumPoint>,
-}
+    /// Returns `None` if the node has nothing to compare yet.
+    pub(super) fn at_start(stored: &Stored, state: &mut State) -> Option<Box<DivergenceCheck>> {
+        let outvoted = stored.check.as_ref().and_then(|it| it.baseline.outvoted);
+        let first_point = state.options.divergence_check_entries.min(ANEW_EACH_ENTRIES);
+        let started_at = stored.state_index();
+        let had_checksum = (1..=state.node.last().index.max(started_at).0).contains(&first_point);
+        if !had_checksum && outvoted.is_none() {
+            return None;
+        }
+        let mut check = DivergenceCheck::new(state.node.id());
+        check.started_at = started_at;
+        check.unanswered = state.other_members();
+        check.set_outvoted(outvoted, state);
+        match outvoted {
+            // The node will not compute this checksum again.
+            Some(Outvoted { index, own: Some(checksum), .. }) if index <= started_at => {
+                check
+                    .comparison
+                    .reached(ChecksumPoint { index, checksum }, state.node.configuration());
+            }
+            Some(outvoted) => check.outvoted = Some(Outvoted { own: None, ..outvoted }),
+            None if stored.check.as_ref().is_some_and(|it| it.was_found) => {
+                check.trusted_until = started_at
+            }
+            None => {}
+        }
+        check.comparison.last = started_at;
+        Some(check)
+    }
 
-impl Comparison {
-    pub(super) fn new(id: NodeId) -> Comparison {
-        Comparison {
-            id,
-            last: LogIndex::ZERO,
-            own: VecDeque::new(),
-            heard: BTreeMap::new(),
-            agreed: None,
-            differing: BTreeMap::new(),
-            is_split: false,
+    pub(super) fn outvoted(&self) -> Option<Outvoted> {
+        self.outvoted
+    }
+
+    pub(super) fn outvoted_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.comparison.outvoted().map(|(peer, _)| peer)
+    }
+
+    pub(super) fn publish(&self, status: &mut Status) {
+        status.diverged = self.comparison.found();
+        status.outvoted.clear();
+        for id in self.outvoted_peers().chain(self.outvoted.map(|_| status.id)) {
+            status.outvoted.insert(status.outvoted.partition_point(|other| *other < id), id);
         }
     }
 
-    /// Returns the member that has differed from this node for the longest time, and the index at
-    /// which the difference was first found.
-    pub(super) fn found(&self) -> Option<Divergence> {
-        let (peer, index) = self.differing.iter().min_by_key(|(_, index)| **index)?;
-        Some(Divergence { peer: *peer, index: *index })
+    pub(super) fn run(&mut self, state: &mut State) -> Result<(), StopReason> {
+        self.comparison.follow(state.node.configuration());
+        self.judge_own_state(state)?;
+        let ask_at = self.ask(state);
+        let remind_at = self.remind(state);
+        self.deadline = ask_at.min(remind_at).min(self.stop_at.unwrap_or(NEVER));
+        Ok(())
+    }
+
+    /// Lets an outvoted node return or stop, once it has applied the disputed entries.
+    fn judge_own_state(&mut self, state: &mut State) -> Result<(), StopReason> {
+        let Some(outvoted) = self.outvoted.filter(|it| it.index <= state.applied) else {
+            return Ok(());
+        };
+        let Outvoted { index, own, majority, .. } = outvoted;
+        let agrees = match own {
+            Some(checksum) => {
+                let own = ChecksumPoint { index, checksum };
+                self.comparison.majority(own, state.node.configuration()) == Some(checksum)
+            }
+            // The node has applied the entries again, but its options give it no checksum at this index. Only the
+            // next comparison can tell.
+            None => index > self.started_at,
+        };
+        if agrees {
+            self.return_to_cluster(state);
+            return Ok(());
+        }
+        let wait = NEW_MAJORITY_WAIT.saturating_add(state.election_timeout());
+        if *self.stop_at.get_or_insert(state.after(wait)) <= state.now {
+            return Err(StopReason::Diverged {
+                index,
+                agreed: None,
+                own: own.unwrap_or(0),
+                majority,
+            });
+        }
+        Ok(())
+    }
+
+    fn set_outvoted(&mut self, outvoted: Option<Outvoted>, state: &mut State) {
+        if let Some(Outvoted { index, .. }) = outvoted.filter(|_| !state.is_outvoted) {
+            tracing::warn!(node = %state.node.id(), %index, "this replica was outvoted, and stays out until its state agrees with that of the majority");
+        }
+        self.outvoted = outvoted;
+        self.comparison.has_vote = outvoted.is_none();
+        self.stop_at = None;
+        state.is_outvoted = outvoted.is_some();
+    }
+
+    fn return_to_cluster(&mut self, state: &mut State) {
+        tracing::info!(node = %state.node.id(), "this replica agrees with the majority again");
+        let agreed_at = self.outvoted.map(|it| it.index).unwrap_or_default();
+        self.trusted_until = self.trusted_until.max(agreed_at);
+        self.set_outvoted(None, state);
+        // The members answer with a reminder, and so learn of the return.
+        self.unanswered = state.other_members();
+        self.questions = 0;
+        self.ask_at = state.now;
+    }
+
+    /// Asks the members to compare afresh. A node without a leader is probably cut off, and saves its attempts.
+    fn ask(&mut self, state: &mut State) -> Duration {
+        self.unanswered.retain(|peer| state.is_member(*peer));
+        let is_done = self.unanswered.is_empty() || self.questions == QUESTIONS_MAX;
+        if is_done || state.checks_replay() || state.node.leader().is_none() {
+            return NEVER;
+        }
+        if self.ask_at <= state.now {
+            let first = self.outvoted.map_or(self.started_at.next(), |it| it.index);
+            for peer in &self.unanswered {
+                state.send(*peer, PeerMessage::Restarted(first));
+                self.send_checksums(*peer, first, state);
+            }
+            self.ask_at = state.after(state.election_timeout().saturating_mul(1 << self.questions));
+            self.questions += 1;
+        }
+        self.ask_at
+    }
+
+    fn remind(&mut self, state: &mut State) -> Duration {
+        if self.outvoted_peers().next().is_none() {
+            return NEVER;
+        }
+        if self.remind_at <= state.now {
+            for (peer, majority) in self.comparison.outvoted() {
+                state.send(peer, PeerMessage::Outvoted(majority));
+            }
+            self.remind_at = state.after(REMIND_EACH);
+        }
+        self.remind_at
+    }
+
+    fn send_checksums(&self, peer: NodeId, first: LogIndex, state: &mut State) {
+        if !state.is_unchecked() {
+            self.comparison
+                .covering(first)
+                .for_each(|own| state.send(peer, PeerMessage::Checksum(own)));
+        }
     }
 
     /// Sends a new checksum of this node to the other members, and compares it with theirs.
@@ -87,8 +229,17 @@ impl Comparison {
         own: ChecksumPoint,
         state: &mut State,
     ) -> Result<(), StopReason> {
-        state.broadcast(PeerMessage::Checksum(own));
-        report(self.id, self.reached(own, state.node.configuration()))
+        if let Some(outvoted) = self.outvoted.as_mut().filter(|it| it.index == own.index) {
+            outvoted.own = Some(own.checksum);
+            if own.checksum == outvoted.majority {
+                self.return_to_cluster(state);
+            }
+        }
+        if !state.is_unchecked() {
+            state.broadcast(PeerMessage::Checksum(own));
+        }
+        let findings = self.comparison.reached(own, state.node.configuration());
+        self.report(findings, state)
     }
 
     /// Compares the checksum of the member `peer` with that of this node.
@@ -98,165 +249,102 @@ impl Comparison {
         told: ChecksumPoint,
         state: &mut State,
     ) -> Result<(), StopReason> {
-        let Heard { findings, answer } = self.hear(peer, told, state.node.configuration());
-        if let Some(own) = answer {
+        let Heard { findings, answer } =
+            self.comparison.hear(peer, told, state.node.configuration());
+        if let Some(own) = answer.filter(|_| !state.is_unchecked()) {
             state.send(peer, PeerMessage::Checksum(own));
         }
-        report(self.id, findings)
+        self.report(findings, state)
     }
 
-    /// Adds the next checksum of this node.
-    fn reached(&mut self, point: ChecksumPoint, configuration: &Configuration) -> Vec<Finding> {
-        if self.own.len() == POINTS_MAX {
-            self.own.pop_front();
+    pub(super) fn peer_restarted(&mut self, peer: NodeId, first: LogIndex, state: &mut State) {
+        self.comparison.forget(peer);
+        self.comparison.follow(state.node.configuration());
+        if let Some((_, majority)) = self.comparison.outvoted().find(|(id, _)| *id == peer) {
+            state.send(peer, PeerMessage::Outvoted(majority));
         }
-        self.own.push_back(point);
-        self.last = point.index;
-        let own = &self.own;
-        for points in self.heard.values_mut() {
-            points.retain(|index, _| *index > point.index || is_in(own, *index));
-        }
-        self.compare(point, configuration)
+        self.send_checksums(peer, first, state);
+        state.send(peer, PeerMessage::Compared);
     }
 
-    /// Compares a checksum that `peer` has sent with this node's checksum at the same index. If this node
-    /// has not reached the index yet, it compares the checksums later. `peer` must be a member.
-    fn hear(&mut self, peer: NodeId, told: ChecksumPoint, configuration: &Configuration) -> Heard {
-        let own = self.own.iter().find(|own| own.index == told.index).copied();
-        if own.is_none() && told.index <= self.last {
-            // This node has forgotten its own checksum at this index, or never made one.
-            return Heard::default();
-        }
-        let points = self.heard.entry(peer).or_default();
-        let is_news = points.insert(told.index, told.checksum) != Some(told.checksum);
-        // If there are too many checksums at indexes that this node has not reached yet, the checksum with
-        // the highest index is dropped, because this node reaches the lower indexes first. If the checksum
-        // with the lowest index were dropped instead, a node that lags would never have a peer's checksum to
-        // compare with its own.
-        if points.range(self.last.next()..).count() > POINTS_MAX {
-            points.pop_last();
-        }
-        let Some(own) = own else { return Heard::default() };
-        let findings = self.compare(own, configuration);
-        // A repeated checksum gets no answer. Otherwise two replicas would answer each other for ever.
-        let answer = (is_news && told.checksum != own.checksum).then_some(own);
-        Heard { findings, answer }
+    pub(super) fn peer_compared(&mut self, peer: NodeId) {
+        self.unanswered.retain(|id| *id != peer);
     }
 
-    /// Forgets all earlier checksums of this node, because its state was replaced by a snapshot.
-    pub(super) fn restored(&mut self, last: LogIndex) {
-        self.last = self.last.max(last);
-        self.own.clear();
-        self.agreed = None;
-        self.differing.clear();
-        self.is_split = false;
-        for points in self.heard.values_mut() {
-            points.retain(|index, _| *index > last);
+    /// `peer` says that this node was outvoted, perhaps before its start.
+    pub(super) fn take_reminder(
+        &mut self,
+        peer: NodeId,
+        majority: ChecksumPoint,
+        state: &mut State,
+    ) -> Result<(), StopReason> {
+        let index = majority.index;
+        if index <= self.trusted_until {
+            state.send(peer, PeerMessage::Checksum(majority));
+            return Ok(());
+        }
+        let own = self.comparison.own_from(index).next().filter(|own| own.index == index);
+        let is_stored = index <= self.started_at;
+        let outvoted = outvoted_by(majority, own.map(|own| own.checksum), state);
+        if own.map_or(is_stored, |own| own != majority) {
+            return Err(self.stop(outvoted, None, state));
+        }
+        if index <= self.comparison.last.max(state.applied) {
+            self.send_checksums(peer, index, state);
+        } else if self.outvoted.is_none() {
+            self.set_outvoted(Some(outvoted), state);
+        }
+        Ok(())
+    }
+
+    /// The applier has restored the snapshot up to `last`.
+    pub(super) fn restored(&mut self, last: LogIndex, state: &mut State) {
+        if last <= self.started_at {
+            return;
+        }
+        self.comparison.restored(last);
+        self.trusted_until = self.trusted_until.max(last);
+        if self.outvoted.is_some_and(|it| it.index <= last) {
+            self.return_to_cluster(state);
         }
     }
 
-    fn compare(&mut self, own: ChecksumPoint, configuration: &Configuration) -> Vec<Finding> {
-        self.heard.retain(|peer, _| configuration.contains(*peer));
-        self.differing.retain(|peer, _| configuration.contains(*peer));
-        if !configuration.contains(self.id) {
-            return Vec::new();
-        }
-        let majority = self.majority(own, configuration);
-        match majority {
-            Some(majority) if majority != own.checksum => {
-                let ChecksumPoint { index, checksum } = own;
-                let agreed = self.agreed;
-                return vec![Finding::Outvoted { index, agreed, own: checksum, majority }];
-            }
-            Some(_) => self.agreed = self.agreed.max(Some(own.index)),
-            None => {}
-        }
-        let mut findings = Vec::new();
-        for (peer, points) in &self.heard {
-            match points.get(&own.index) {
-                Some(checksum) if *checksum != own.checksum => {
-                    self.differing.entry(*peer).or_insert_with(|| {
-                        findings.push(Finding::Differs { peer: *peer, index: own.index });
-                        own.index
-                    });
+    /// Logs the findings. Returns an error if the node must stop.
+    fn report(&mut self, findings: Vec<Finding>, state: &mut State) -> Result<(), StopReason> {
+        let node = state.node.id();
+        for finding in findings {
+            match finding {
+                Finding::Differs { peer, index } => {
+                    tracing::warn!(%node, %peer, %index, "another replica has diverged from this one");
                 }
-                Some(_) if self.differing.get(peer).is_some_and(|since| is_over(*since, own)) => {
-                    self.differing.remove(peer);
+                Finding::Split { index } => {
+                    tracing::error!(%node, %index, "the replicas have diverged, and no majority agrees");
                 }
-                Some(_) | None => {}
+                Finding::Outvoted { index, agreed, own, majority } => {
+                    let outvoted =
+                        outvoted_by(ChecksumPoint { index, checksum: majority }, Some(own), state);
+                    return Err(self.stop(outvoted, agreed, state));
+                }
             }
         }
-        let have_all_spoken =
-            voters(configuration).flatten().all(|voter| self.says(voter.id, own).is_some());
-        if majority.is_some() {
-            self.is_split = false;
-        } else if have_all_spoken && !self.is_split {
-            self.is_split = true;
-            findings.push(Finding::Split { index: own.index });
-        }
-        findings
+        Ok(())
     }
 
-    /// Returns the checksum on which more than half of the voters agree. A joint configuration
-    /// needs more than half of each set (§6). Learners do not count.
-    ///
-    /// A replica stops only if a majority of all voters agrees on another checksum. That majority
-    /// keeps running, so the check never costs a cluster its quorum.
-    fn majority(&self, own: ChecksumPoint, configuration: &Configuration) -> Option<u32> {
-        let mut said = voters(configuration).flatten().filter_map(|voter| self.says(voter.id, own));
-        said.find(|checksum| {
-            voters(configuration).all(|voters| {
-                let alike =
-                    voters.iter().filter(|voter| self.says(voter.id, own) == Some(*checksum));
-                alike.count() > voters.len() / 2
-            })
-        })
-    }
-
-    /// Returns the checksum of `member` at the index of `own`, if it is known.
-    fn says(&self, member: NodeId, own: ChecksumPoint) -> Option<u32> {
-        if member == self.id {
-            return Some(own.checksum);
-        }
-        self.heard.get(&member)?.get(&own.index).copied()
+    fn stop(
+        &mut self,
+        outvoted: Outvoted,
+        agreed: Option<LogIndex>,
+        state: &mut State,
+    ) -> StopReason {
+        self.outvoted.get_or_insert(outvoted);
+        state.is_outvoted = true;
+        let Outvoted { index, own, majority, .. } = outvoted;
+        StopReason::Diverged { index, agreed, own: own.unwrap_or(0), majority }
     }
 }
 
-/// Logs the findings. Returns an error if the node must stop.
-fn report(node: NodeId, findings: Vec<Finding>) -> Result<(), StopReason> {
-    for finding in findings {
-        match finding {
-            Finding::Differs { peer, index } => {
-                tracing::warn!(%node, %peer, %index, "another replica has diverged from this one");
-            }
-            Finding::Split { index } => {
-                tracing::error!(%node, %index, "the replicas have diverged, and no majority agrees");
-            }
-            Finding::Outvoted { index, agreed, own, majority } => {
-                return Err(StopReason::Diverged { index, agreed, own, majority });
-            }
-        }
-    }
-    Ok(())
+fn outvoted_by(majority: ChecksumPoint, own: Option<u32>, state: &State) -> Outvoted {
+    let ChecksumPoint { index, checksum } = majority;
+    let is_committed = index <= state.node.commit();
+    Outvoted { index, own, majority: checksum, last: state.node.last(), is_committed }
 }
-
-/// Returns the sets of voters. A majority of each set must agree.
-fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
-    [configuration.voters(), configuration.outgoing()].into_iter().filter(|set| !set.is_empty())
-}
-
-/// Returns whether a divergence is over, given that a member's checksum differed from this node's at `since`,
-/// and agrees at `own`. The divergence is over unless the checksums were reset in between. Applying entries
-/// never makes different checksums equal, so without a reset, one of the two nodes must have replaced its
-/// state, for example by restoring a snapshot.
-fn is_over(since: LogIndex, own: ChecksumPoint) -> bool {
-    let run = |index: LogIndex| index.0.saturating_sub(1) / ANEW_EACH_ENTRIES;
-    since <= own.index && run(since) == run(own.index)
-}
-
-fn is_in(points: &VecDeque<ChecksumPoint>, index: LogIndex) -> bool {
-    points.iter().any(|point| point.index == index)
-}
-
-#[cfg(test)]
-mod tests;

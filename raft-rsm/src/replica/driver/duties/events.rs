@@ -5,12 +5,13 @@
 use std::time::Duration;
 
 use raft_core::{
-    Configuration, Entries, EntryId, Envelope, Incarnation, Member, Message, NodeId, SnapshotMeta,
-    WriteId,
+    Configuration, Entries, EntryId, Envelope, Incarnation, LogIndex, Member, Message, NodeId,
+    SnapshotMeta, WriteId,
 };
 
 use super::Duties;
 use super::succession::{self, Reason};
+use crate::codec::shape::StateShapes;
 use crate::codec::state::UnfitState;
 use crate::error::{MembershipError, StopReason};
 use crate::membership::MembershipChange;
@@ -44,6 +45,9 @@ impl Duties {
     pub(crate) fn limit_votes(&mut self, state: &mut State) {
         if let Some(identity) = &mut self.identity {
             identity.limit_votes(state);
+        }
+        if state.is_outvoted {
+            self.set_vote_limit(state);
         }
     }
 
@@ -116,9 +120,30 @@ impl Duties {
         let is_member = state.is_member(from);
         match message {
             PeerMessage::Checksum(point) if is_member => {
-                self.divergence.take_of_peer(from, point, state)?;
+                self.divergence(state).take_of_peer(from, point, state)?;
             }
             PeerMessage::Checksum(_) => state.refused.packets_senseless += 1,
+            PeerMessage::Restarted(_)
+            | PeerMessage::Compared
+            | PeerMessage::Outvoted(_)
+            | PeerMessage::ResponsesQuestion(_)
+            | PeerMessage::ResponsesAnswer(_)
+                if !is_member => {}
+            PeerMessage::Restarted(first) => {
+                self.divergence(state).peer_restarted(from, first, state)
+            }
+            PeerMessage::Compared => self.divergence(state).peer_compared(from),
+            PeerMessage::Outvoted(majority) if self.compares_at(majority.index, state) => {
+                self.divergence(state).take_reminder(from, majority, state)?;
+            }
+            // The operator has let this node return, so the sender may forget the divergence.
+            PeerMessage::Outvoted(majority) => state.send(from, PeerMessage::Checksum(majority)),
+            PeerMessage::ResponsesQuestion(told) | PeerMessage::ResponsesAnswer(told) => {
+                let own = self.recording.as_mut().and_then(|it| it.hear(from, told, state));
+                if let (Some(own), PeerMessage::ResponsesQuestion(_)) = (own, message) {
+                    state.send(from, PeerMessage::ResponsesAnswer(own));
+                }
+            }
             PeerMessage::VersionQuestion { knows_programs } => {
                 let own = self.upgrade.offer(state);
                 let told =
@@ -224,7 +249,40 @@ impl Duties {
         point: ChecksumPoint,
         state: &mut State,
     ) -> Result<(), StopReason> {
-        self.divergence.take_own(point, state)
+        if !self.compares_at(point.index, state) {
+            return Ok(());
+        }
+        self.divergence(state).take_own(point, state)
+    }
+
+    fn compares_at(&self, index: LogIndex, state: &State) -> bool {
+        state.options.divergence_check_entries > 0
+            && !self.recording.as_ref().is_some_and(|recording| recording.tolerates(index))
+    }
+
+    pub(crate) fn applied(&mut self, last: EntryId, checksum: Option<u32>) {
+        if let Some(recording) = &mut self.recording {
+            recording.applied(last, checksum);
+        }
+    }
+
+    pub(crate) fn responses_computed(&mut self, id: EntryId, checksum: u32) {
+        if let Some(recording) = &mut self.recording {
+            recording.record(id, checksum);
+        }
+    }
+
+    pub(crate) fn state_traced(&mut self, last: EntryId, shapes: StateShapes) {
+        if let Some(recording) = &mut self.recording {
+            recording.state_traced(last, shapes);
+        }
+    }
+
+    /// The node stops, for any reason. The driver still starts the actions.
+    pub(crate) fn stopping(&mut self, state: &mut State) {
+        if let Some(recording) = &mut self.recording {
+            recording.stop(self.snapshots.last().index, self.divergence.as_deref(), state);
+        }
     }
 
     pub(crate) fn migrations_tried(&mut self, result: Result<(), String>, state: &State) {
@@ -232,7 +290,7 @@ impl Duties {
     }
 
     pub(crate) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &mut State) {
-        self.divergence.restored(last.index);
+        self.divergence(state).restored(last.index, state);
         self.snapshots.restored(last, image_bytes, state);
     }
 

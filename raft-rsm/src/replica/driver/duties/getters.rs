@@ -55,7 +55,13 @@ impl Duties {
     /// Updates the fields of the status that the duties own.
     pub(crate) fn publish(&self, status: &mut Status, state: &State) {
         status.knows_removal = self.is_removed();
-        status.diverged = self.divergence.found();
+        match &self.divergence {
+            Some(divergence) => divergence.publish(status),
+            None => status.diverged = None,
+        }
+        if let Some(recording) = &self.recording {
+            recording.publish(status);
+        }
         status.machine_hangs = self.apply_stall.is_late();
         status.disk_full = self.disk_space.is_full();
         if *status.impaired != *self.health.shown {

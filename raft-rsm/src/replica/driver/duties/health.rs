@@ -174,7 +174,8 @@ impl Health {
         if self.lag.has_ended(state) {
             self.lag = ApplyLag::default();
         }
-        let restores = signs.restores_snapshot || state.applied < self.replays_until;
+        let restores =
+            signs.restores_snapshot || state.applied < self.replays_until || state.is_outvoted;
         state.is_machine_behind = restores || signs.machine_hangs || self.lag.is_long;
         let all = [
             disk.is_full().then_some(Impairment::DiskFull),

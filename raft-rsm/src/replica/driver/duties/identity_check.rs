@@ -17,7 +17,7 @@ mod start_check;
 
 use std::time::Duration;
 
-use raft_core::{Envelope, Message, NodeId, Restored};
+use raft_core::{EntryId, Envelope, LogIndex, Message, NodeId, Restored};
 
 use self::call_schedule::CallSchedule;
 use self::history::{Admission, History, Relation};
@@ -218,6 +218,10 @@ impl IdentityCheck {
         }
     }
 
+    pub(super) fn vote_limit(&self) -> (EntryId, LogIndex) {
+        self.check.vote_limit()
+    }
+
     fn observe(&mut self, state: &mut State) {
         let node = &state.node;
         self.history.observe(node.configuration(), node.committed_configuration());
@@ -289,7 +293,7 @@ impl IdentityCheck {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{AppendOutcome, EntryId, Incarnation, LogIndex, Member, Term};
+    use raft_core::{AppendOutcome, Incarnation, Member, Term};
 
     use super::*;
     use crate::replica::driver::fixtures::{follower, leader};

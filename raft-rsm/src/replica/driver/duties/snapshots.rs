@@ -231,11 +231,11 @@ impl Snapshots {
         Some(work)
     }
 
-    /// Returns whether the applier may store the state that it will have after its queued work. If not,
-    /// records that this duty waits for the log on disk to catch up.
+    /// Returns whether the applier may store the state that it will have after its queued work. Also
+    /// records whether this duty waits for the log on disk to catch up.
     fn may_store(&mut self, state: &State) -> bool {
         self.waits_for_disk = state.is_ahead_of_disk();
-        !self.waits_for_disk
+        !self.waits_for_disk && !state.is_unchecked()
     }
 
     pub(super) fn waits_for_disk(&self) -> bool {

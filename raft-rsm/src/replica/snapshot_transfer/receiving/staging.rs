@@ -13,6 +13,7 @@ use bytes::{Buf, Bytes};
 use raft_core::{LogIndex, SnapshotMeta};
 
 use crate::codec::image::ImageHeader;
+use crate::codec::shape::{self, StateShapes};
 use crate::panics::message_of;
 use crate::replica::applier::{Opened, Staged};
 use crate::replica::bookmark::{Bookmark, read_state};
@@ -70,10 +71,12 @@ impl Staging {
         let stage = move || {
             let mut image = Pipe { arriving, chunk: Bytes::new() }.take(image_bytes);
             let (header, sessions) = read_state(&mut image, self.own_version)?;
-            let replace = versions::read_in(header.version, || self.restorer.read(&mut image))?;
+            let read = || versions::read_in(header.version, || self.restorer.read(&mut image));
+            let (replace, shapes) = shape::while_reading(&StateShapes::default(), "", read);
+            let replace = replace?;
             // So the thread ends before the transfer only after an error.
             io::copy(&mut image, &mut io::sink())?;
-            Ok(Box::new(Staged { meta, header, sessions, replace }))
+            Ok(Box::new(Staged { meta, header, sessions, replace, shapes }))
         };
         let thread = thread::Builder::new().name("raft-restore".to_owned()).spawn(stage).ok()?;
         Some(Restoring { chunks, thread })

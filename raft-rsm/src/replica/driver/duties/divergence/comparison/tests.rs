@@ -1,4 +1,5 @@
 use super::*;
+use crate::replica::checksum::ANEW_EACH_ENTRIES;
 
 fn mark(index: u64, checksum: u32) -> ChecksumPoint {
     ChecksumPoint { index: LogIndex(index), checksum }

@@ -1,0 +1,271 @@
+//! Keeps the [`Baseline`] current, with which the next start compares its program: see `program_check.rs`.
+//!
+//! The node records its checksum once in each second of log time, before each reset, and when the log has become
+//! quiet. It exchanges these checksums with the voters. Equal checksums show that the responses are repeatable, so
+//! a replay with other responses must come from a changed program. The exchange itself stops no node.
+//!
+//! Invariant: a program replaces no record before it has passed the check against that record. Otherwise a
+//! supervisor's restart would get a refused program through.
+
+mod confirmations;
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use raft_core::{EntryId, LogIndex, NodeId};
+
+use self::confirmations::Confirmations;
+use super::NEVER;
+use super::divergence::DivergenceCheck;
+use crate::codec::shape::{CommandShapes, StateShapes};
+use crate::replica::checksum::{ChecksumPoint, covers, next_reset};
+use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::state::{Action, State};
+use crate::replica::program_check::{Acceptance, ProgramCheck};
+use crate::status::{Divergence, Status};
+use crate::storage::baseline::Baseline;
+
+/// The time between two steps. The log is quiet if the node has applied no entry between them.
+const STEP_EACH: Duration = Duration::from_millis(200);
+
+/// The least time between two saves that change only checksums.
+const SAVE_EACH: Duration = Duration::from_secs(1);
+
+pub(super) struct Recording {
+    /// Its `checksums` are updated only for a save.
+    baseline: Baseline,
+    confirmations: Confirmations,
+    /// The commit index at the start. The file stays as it is until the node has applied this entry.
+    replays_until: LogIndex,
+    /// The end of the log at the start.
+    last_at_start: LogIndex,
+    /// The commands of this program, until it has shown that it can read the log.
+    commands: Option<CommandShapes>,
+    /// The last applied entry with its checksum, until it is recorded.
+    latest: Option<(EntryId, u32)>,
+    applied_at_last_step: LogIndex,
+    /// A voter that differs while this node accepts a change.
+    tolerated: Option<Divergence>,
+    /// Whether another step may have work.
+    is_active: bool,
+    step_at: Option<Duration>,
+    is_unsaved: bool,
+    save_at: Duration,
+}
+
+impl Recording {
+    /// `started_at` is the last entry of the stored state.
+    pub(super) fn new(
+        check: &ProgramCheck,
+        started_at: LogIndex,
+        state: &mut State,
+    ) -> Box<Recording> {
+        state.checks_until =
+            Some(check.last_confirmed()).filter(|it| *it > started_at).unwrap_or_default();
+        Box::new(Recording {
+            baseline: check.baseline.clone(),
+            confirmations: Confirmations::new(
+                state.node.id(),
+                check.baseline.checksums.iter().copied(),
+            ),
+            replays_until: state.node.commit(),
+            last_at_start: state.node.last().index,
+            commands: Some(check.commands.clone()),
+            latest: None,
+            applied_at_last_step: LogIndex::ZERO,
+            tolerated: None,
+            is_active: false,
+            step_at: None,
+            is_unsaved: false,
+            save_at: Duration::ZERO,
+        })
+    }
+
+    /// Returns whether a change that the operator has accepted can explain a difference at `index`.
+    pub(super) fn tolerates(&self, index: LogIndex) -> bool {
+        self.baseline.accepted.is_some_and(|it| it.agreed_at.is_none_or(|agreed| index <= agreed))
+    }
+
+    pub(super) fn publish(&self, status: &mut Status) {
+        status.replay_differs_at = self.confirmations.differs_at;
+        status.diverged = status.diverged.or(self.tolerated);
+    }
+
+    pub(super) fn applied(&mut self, last: EntryId, checksum: Option<u32>) {
+        self.latest = checksum.map(|checksum| (last, checksum));
+        self.is_active |= checksum.is_some();
+    }
+
+    pub(super) fn record(&mut self, id: EntryId, checksum: u32) {
+        self.confirmations.add(id, checksum);
+        self.is_active = true;
+        self.is_unsaved = true;
+    }
+
+    pub(super) fn state_traced(&mut self, last: EntryId, shapes: StateShapes) {
+        if self.baseline.state.as_ref().is_none_or(|(known, _)| *known <= last) {
+            self.baseline.state = Some((last, shapes));
+            self.save_soon();
+        }
+    }
+
+    fn save_soon(&mut self) {
+        self.is_unsaved = true;
+        self.save_at = Duration::ZERO;
+    }
+
+    /// Compares a member's checksum with that of this node. Returns this node's checksum, if it may be sent.
+    pub(super) fn hear(
+        &mut self,
+        peer: NodeId,
+        told: ChecksumPoint,
+        state: &State,
+    ) -> Option<ChecksumPoint> {
+        if state.is_unchecked() {
+            return None;
+        }
+        let index = told.index;
+        if let Some((id, checksum)) = self.latest.take_if(|(id, _)| id.index == index) {
+            self.record(id, checksum);
+        }
+        let members = state.node.configuration();
+        let own = self.confirmations.hear(peer, told, members)?;
+        if members.is_voter(peer) {
+            self.is_unsaved = true;
+            if own != told {
+                self.differs(peer, index, state);
+            } else if self.baseline.differing.get(&peer).is_some_and(|at| covers(index, *at)) {
+                self.baseline.differing.remove(&peer);
+            }
+        }
+        Some(own)
+    }
+
+    fn differs(&mut self, peer: NodeId, index: LogIndex, state: &State) {
+        if self.tolerates(index) && self.baseline.differing.is_empty() {
+            self.tolerated = Some(Divergence { peer, index });
+        } else if let Some(latest) = self.baseline.differing.get_mut(&peer) {
+            *latest = index.max(*latest);
+        } else {
+            tracing::warn!(
+                node = %state.node.id(), %peer, %index,
+                "another voter has given other responses; if you are upgrading the nodes, halt the rollout; while the \
+                 voters differ, a start does not refuse a changed `apply`"
+            );
+            self.baseline.differing.insert(peer, index);
+            self.save_soon();
+        }
+    }
+
+    /// Returns whether applied entries have given this duty work.
+    pub(super) fn has_work(&self, state: &State) -> bool {
+        self.commands.is_some() || (self.is_active && self.step_at.is_none() && may_ask(state))
+    }
+
+    /// `snapshot` is the last entry of the newest snapshot.
+    pub(super) fn run(
+        &mut self,
+        snapshot: LogIndex,
+        divergence: Option<&DivergenceCheck>,
+        state: &mut State,
+    ) -> Duration {
+        if self.step_at.take_if(|at| *at <= state.now).is_some() && may_ask(state) {
+            self.step(state);
+        }
+        if self.is_active && may_ask(state) {
+            self.step_at.get_or_insert(state.after(STEP_EACH));
+        }
+        self.update(divergence, state);
+        if self.wants_save(state) && self.save_at <= state.now {
+            self.save(snapshot, state);
+        }
+        let save_at = if self.wants_save(state) { self.save_at } else { NEVER };
+        save_at.min(self.step_at.unwrap_or(NEVER))
+    }
+
+    fn step(&mut self, state: &mut State) {
+        let is_quiet =
+            std::mem::replace(&mut self.applied_at_last_step, state.applied) == state.applied;
+        if let Some((id, checksum)) = self.latest.take_if(|_| is_quiet) {
+            self.record(id, checksum);
+        }
+        let questions = self.confirmations.take_questions(&other_voters(state));
+        self.is_active = self.latest.is_some() || !questions.is_empty();
+        for (voter, own) in questions {
+            state.send(voter, PeerMessage::ResponsesQuestion(own));
+        }
+    }
+
+    fn update(&mut self, divergence: Option<&DivergenceCheck>, state: &State) {
+        // A leader may have replaced the end of the log.
+        self.last_at_start = self.last_at_start.min(state.node.last().index);
+        let has_read_log = state.applied >= self.last_at_start && !state.is_unchecked();
+        if let Some(commands) = self.commands.take_if(|_| has_read_log) {
+            self.baseline.commands = commands;
+            self.save_soon();
+        }
+        let outvoted = divergence.and_then(DivergenceCheck::outvoted);
+        if std::mem::replace(&mut self.baseline.outvoted, outvoted) != outvoted {
+            self.save_soon();
+        }
+        // The majority has shown that the responses are repeatable, and that this member is at fault.
+        for peer in divergence.into_iter().flat_map(DivergenceCheck::outvoted_peers) {
+            if self.baseline.differing.remove(&peer).is_some() {
+                self.save_soon();
+            }
+        }
+        if let Some(accepted) = &mut self.baseline.accepted {
+            if accepted.agreed_at.is_none() {
+                let agreed_at = self.confirmations.agreed_by_all(&other_voters(state));
+                accepted.agreed_at = agreed_at.filter(|index| *index >= self.last_at_start);
+            }
+            self.tolerated.take_if(|_| accepted.agreed_at.is_some());
+        }
+    }
+
+    fn wants_save(&self, state: &State) -> bool {
+        self.is_unsaved && state.applied >= self.replays_until && !state.is_unchecked()
+    }
+
+    fn save(&mut self, snapshot: LogIndex, state: &mut State) {
+        // The previous program would not repeat the checksums that only an outvoted state has had.
+        let is_trusted = self.baseline.outvoted.is_none();
+        let replayed = self.confirmations.recorded().filter(|it| it.id.index > snapshot);
+        self.baseline.checksums = replayed.filter(|it| it.is_confirmed || is_trusted).collect();
+        self.baseline.differing.retain(|_, index| next_reset(*index) > snapshot);
+        state.actions.push(Action::SaveBaseline(Box::new(self.baseline.clone())));
+        self.is_unsaved = false;
+        self.save_at = state.after(SAVE_EACH);
+    }
+
+    /// Saves the baseline for the last time.
+    pub(super) fn stop(
+        &mut self,
+        snapshot: LogIndex,
+        divergence: Option<&DivergenceCheck>,
+        state: &mut State,
+    ) {
+        if let Some((id, checksum)) = self.latest.take() {
+            self.record(id, checksum);
+        }
+        self.update(divergence, state);
+        if state.is_outvoted {
+            let date = UNIX_EPOCH + state.date.latest().unwrap_or_default();
+            let remedy = Acceptance::new(None, date).remedy(self.baseline.accepted);
+            tracing::warn!(node = %state.node.id(), "if the program of this outvoted replica has changed, {remedy}");
+        }
+        if state.is_outvoted || self.wants_save(state) {
+            self.save(snapshot, state);
+        }
+    }
+}
+
+/// A node without a leader is probably cut off, and saves its questions.
+fn may_ask(state: &State) -> bool {
+    state.node.leader().is_some() && !state.is_unchecked()
+}
+
+fn other_voters(state: &State) -> Vec<NodeId> {
+    let mut members = state.other_members();
+    members.retain(|id| state.node.configuration().is_voter(*id));
+    members
+}

@@ -1,0 +1,229 @@
+//! The *baseline*: a file in the data directory that describes how the node has run so far. The next start
+//! compares its program with the baseline (`replica/program_check.rs`).
+//!
+//! Invariant: a node can run without the file. It may be missing, damaged or outdated, because earlier releases
+//! ignore it, and because most writes of it are not synced. So each record names the entry that it describes.
+//!
+//! The file holds [`MAGIC`], a [`Baseline`] in postcard, and a little-endian CRC32 of both.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use raft_core::{EntryId, Incarnation, LogIndex, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::Storage;
+use super::data_dir::{IDENTITY, read_identity};
+use super::fs::{FileSystem, create_empty, read_up_to};
+use crate::codec::shape::{CommandShapes, StateShapes};
+use crate::sync::lock;
+
+/// All releases ignore hidden files.
+pub(crate) const BASELINE: &str = ".baseline";
+const TEMPORARY: &str = ".baseline.new";
+
+/// The last byte is the version of the format.
+const MAGIC: &[u8] = b"RAFTBAS\x01";
+
+/// A longer file counts as damaged.
+const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Baseline {
+    /// The data directory that the file describes. `rm *` leaves a hidden file behind for the next one.
+    pub(crate) incarnation: Option<Incarnation>,
+    /// The latest change that an operator has accepted.
+    pub(crate) accepted: Option<Accepted>,
+    /// The commands of the latest program that has applied the whole log.
+    pub(crate) commands: CommandShapes,
+    /// The last entry of a snapshot, and the state in it.
+    pub(crate) state: Option<(EntryId, StateShapes)>,
+    /// Checksums of the responses, in the order of the log.
+    pub(crate) checksums: Vec<Recorded>,
+    /// The voters whose responses have differed from this node's, each with the latest index of a difference.
+    /// While there is any, the responses may not be repeatable, so no checksum counts as confirmed.
+    pub(crate) differing: BTreeMap<NodeId, LogIndex>,
+    pub(crate) outvoted: Option<Outvoted>,
+}
+
+/// See [`crate::Options::accept_change`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Accepted {
+    pub(crate) value: u64,
+    /// The index at which all voters have agreed again. Up to it, the checksums may differ because of the change.
+    pub(crate) agreed_at: Option<LogIndex>,
+}
+
+/// The running checksum after the entry `id`. It lacks the machine's digest, which a program may change without
+/// changing any data.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Recorded {
+    pub(crate) id: EntryId,
+    pub(crate) checksum: u32,
+    /// Whether a majority of the voters, and not only this node, had the same checksum.
+    pub(crate) is_confirmed: bool,
+}
+
+/// A majority had another checksum than this node.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Outvoted {
+    pub(crate) index: LogIndex,
+    pub(crate) own: Option<u32>,
+    pub(crate) majority: u32,
+    /// The end of the log at that time. A later snapshot cannot have come from the wrong state.
+    pub(crate) last: EntryId,
+    /// Whether that log was known to be committed up to `index`.
+    pub(crate) is_committed: bool,
+}
+
+impl Baseline {
+    /// Returns `None` if the file in `dir` is missing or damaged. The call blocks.
+    pub(crate) fn read(fs: &dyn FileSystem, dir: &Path) -> Option<Baseline> {
+        let path = dir.join(BASELINE);
+        let read = read_file(fs, &path)
+            .and_then(|bytes| Baseline::decode(&bytes).ok_or(io::ErrorKind::InvalidData.into()));
+        if let Err(error) = &read
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot read the baseline, so this program is not compared with the previous one");
+        }
+        read.ok()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Baseline> {
+        let (content, checksum) = bytes.split_last_chunk()?;
+        if crc32fast::hash(content) != u32::from_le_bytes(*checksum) {
+            return None;
+        }
+        postcard::from_bytes(content.strip_prefix(MAGIC)?).ok()
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = postcard::to_extend(self, MAGIC.to_vec()).map_err(io::Error::other)?;
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        Ok(bytes)
+    }
+}
+
+fn read_file(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<u8>> {
+    let file = fs.open(path)?;
+    let len = usize::try_from(file.len_bytes()?.min(FILE_BYTES_MAX)).map_err(io::Error::other)?;
+    let mut bytes = vec![0; len];
+    read_up_to(&*file, &mut bytes, 0)?;
+    Ok(bytes)
+}
+
+/// The baseline of a running node. At most one write is in progress, and only the newest content waits for it.
+pub(crate) struct BaselineFile {
+    fs: Arc<dyn FileSystem>,
+    pub(crate) dir: PathBuf,
+    writes: Mutex<Writes>,
+}
+
+#[derive(Default)]
+struct Writes {
+    next: Option<Box<Baseline>>,
+    is_running: bool,
+    /// Whether the file says that the node was outvoted. Only a write that adds, keeps or removes this is synced.
+    is_outvoted: bool,
+    has_failed: bool,
+}
+
+impl BaselineFile {
+    pub(crate) fn new(fs: Arc<dyn FileSystem>, dir: PathBuf) -> BaselineFile {
+        BaselineFile { fs, dir, writes: Mutex::default() }
+    }
+
+    /// Returns `None` if `storage` has no data directory.
+    pub(crate) fn of(storage: &dyn Storage) -> Option<BaselineFile> {
+        storage.data_dir().map(|(fs, dir)| BaselineFile::new(fs, dir))
+    }
+
+    /// Reads the baseline, if it describes the directory `own`, or the directory from which `own` was recovered.
+    /// The call blocks.
+    pub(crate) fn read(&self, own: Incarnation) -> Option<Baseline> {
+        let baseline = Baseline::read(&*self.fs, &self.dir)?;
+        lock(&self.writes).is_outvoted = baseline.outvoted.is_some();
+        let described = baseline.incarnation?;
+        let is_former = || {
+            read_identity(&*self.fs, &self.dir.join(IDENTITY))
+                .is_ok_and(|owner| owner.former.iter().any(|it| it.incarnation == described))
+        };
+        (described == own || is_former()).then_some(baseline)
+    }
+
+    /// Returns whether the caller must start a thread that calls [`BaselineFile::write_queued`].
+    pub(crate) fn queue(&self, baseline: Box<Baseline>) -> bool {
+        let mut writes = lock(&self.writes);
+        writes.next = Some(baseline);
+        !std::mem::replace(&mut writes.is_running, true)
+    }
+
+    /// Blocks until no content waits. A failure is only logged, because the node can run without the file.
+    pub(crate) fn write_queued(&self) {
+        let mut writes = lock(&self.writes);
+        while let Some(baseline) = writes.next.take() {
+            let syncs = writes.is_outvoted || baseline.outvoted.is_some();
+            drop(writes);
+            let written = self.write(&baseline, syncs);
+            writes = lock(&self.writes);
+            match &written {
+                Ok(()) => writes.is_outvoted = baseline.outvoted.is_some(),
+                Err(_) if writes.has_failed => {}
+                Err(error) => {
+                    tracing::warn!(dir = %self.dir.display(), %error, "cannot write the baseline, so the next start may miss a changed program");
+                }
+            }
+            writes.has_failed = written.is_err();
+        }
+        writes.is_running = false;
+    }
+
+    fn write(&self, baseline: &Baseline, syncs: bool) -> io::Result<()> {
+        let temporary = self.dir.join(TEMPORARY);
+        let file = create_empty(&*self.fs, &temporary)?;
+        file.write_at(&baseline.encode()?, 0)?;
+        if syncs {
+            file.sync()?;
+        }
+        drop(file);
+        self.fs.rename(&temporary, &self.dir.join(BASELINE))?;
+        if syncs { self.fs.sync_dir(&self.dir) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::fs::StdFileSystem;
+
+    fn of(incarnation: u64) -> Baseline {
+        Baseline { incarnation: Some(Incarnation(incarnation)), ..Baseline::default() }
+    }
+
+    #[test]
+    fn cut_or_changed_baseline_is_not_decoded() {
+        let bytes = of(7).encode().unwrap();
+        assert_eq!(Baseline::decode(&bytes), Some(of(7)));
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert_eq!(Baseline::decode(&changed), None);
+            assert_eq!(Baseline::decode(&bytes[..at]), None);
+        }
+    }
+
+    #[test]
+    fn newest_baseline_is_read_only_by_its_own_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = BaselineFile::new(Arc::new(StdFileSystem), dir.path().to_owned());
+        assert!(file.queue(Box::new(of(6))));
+        assert!(!file.queue(Box::new(of(7))));
+        file.write_queued();
+        assert_eq!(file.read(Incarnation(7)), Some(of(7)));
+        assert_eq!(file.read(Incarnation(6)), None);
+        assert!(file.queue(Box::new(of(7))));
+    }
+}
