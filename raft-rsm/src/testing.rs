@@ -4,7 +4,7 @@
 //! [`Streams`](crate::transport::Streams), [`Transport`](crate::transport::Transport) and
 //! [`Runtime`](crate::Runtime). Run them on your own implementations. [`while_in_force`], [`to_bytes_in`] and
 //! [`from_bytes_in`] help to test a state machine that has several versions, and [`check_database`] tests a
-//! state machine that has its own database.
+//! state machine that has its own database. [`shape_of`] lets a test notice each edit of a stored type.
 
 mod changing_members;
 mod channel;
@@ -23,4 +23,5 @@ pub use self::cluster::TestCluster;
 #[doc(hidden)]
 pub use self::counter::Counter;
 pub use self::database::check_database;
+pub use crate::codec::shape::shape_of;
 pub use crate::versions::{from_bytes_in, to_bytes_in, while_in_force};

@@ -17,6 +17,7 @@ use serde::de::{Deserializer, Error};
 use self::limited::Limited;
 use super::check::Probe;
 use super::encode::SerdeError;
+use super::shape::skipped;
 use crate::sync::{OnDrop, lock};
 
 const MIB: usize = 1024 * 1024;
@@ -267,6 +268,7 @@ impl Budget {
     }
 
     fn ignore_field(&self) {
+        skipped::note(&self.field.borrow());
         let mut ignored = self.ignored.borrow_mut();
         if ignored.len() < IGNORED_MAX {
             ignored.push(self.field.take());
@@ -328,7 +330,7 @@ impl Budget {
 }
 
 #[inline(always)]
-fn stack_position() -> usize {
+pub(super) fn stack_position() -> usize {
     let local = 0_u8;
     std::ptr::from_ref(std::hint::black_box(&local)).addr()
 }

@@ -1,43 +1,135 @@
-//! The shapes of the user's types.
+//! Finds the edits of a user's type that would misread stored data.
+//!
+//! postcard stores neither names nor types, so after two fields are swapped, old bytes still decode. A node
+//! therefore stores the *shape* of its types: their fields, variants and numbers, as `Deserialize` asks for them.
+//!
+//! **Invariant: only a certain misreading is refused, and in both directions.** A false refusal is an outage.
+//! And if an edit passed but its reversal did not, the previous program could not start again.
+//!
+//! | file | job |
+//! |---|---|
+//! | [`graph`] | the stored form of a shape |
+//! | [`probe`] | a deserializer that finds out what a type asks for at one place |
+//! | [`trace`] | builds a shape from many probes |
+//! | [`layout`] | flattens a shape into the values that postcard writes |
+//! | [`moves`] | tells a moved field or variant from a renamed one |
+//! | [`compare`] | classifies the differences between two shapes |
+//! | [`images`] | records and checks the shapes of an image |
+//! | [`skipped`] | collects the keys that decoding skips within a `SelfDescribing` |
+//! | [`text`] | prints a shape |
+
+mod compare;
+mod graph;
+pub(super) mod images;
+mod layout;
+mod moves;
+mod probe;
+pub(super) mod skipped;
+#[cfg(test)]
+mod tests;
+mod text;
+pub(super) mod trace;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::compare::{Subject, compare};
+use self::graph::Shape;
+pub(crate) use self::images::{StateShapes, while_reading, while_writing};
+use self::layout::{Form, Steps};
+pub(crate) use self::skipped::skipped_keys;
+use self::trace::Traceable;
+
+/// Describes how `T` is stored: its fields and variants in their order, with their types and their
+/// [`Since`](crate::Since) marks.
+///
+/// Check the text in, and compare it in a test. The test then fails after an edit of `T` or of a type within it,
+/// so you can check the difference against the [rules](crate::guide::upgrades) before you deploy it. Pass a tuple
+/// to describe several types at once.
+///
+/// ```
+/// #[derive(serde::Deserialize)]
+/// enum Command {
+///     Add {
+///         name: String,
+///         #[serde(with = "raft_rsm::Since::<2>")]
+///         priority: u8,
+///     },
+///     Take,
+/// }
+///
+/// // In your test: include_str!("command.shape")
+/// let checked_in = "\
+/// Command
+///
+/// enum Command
+///     0 Add
+///         name: String
+///         priority: u8 (since 2)
+///     1 Take
+/// ";
+/// assert_eq!(raft_rsm::testing::shape_of::<Command>(), checked_in);
+/// ```
+///
+/// The function calls `T::deserialize` with made-up input. It prints `Any` for a type that needs a
+/// self-describing format, and `?` for a place that it cannot reach. Under `panic = "abort"`, the whole type is `?`.
+#[must_use]
+pub fn shape_of<T: DeserializeOwned>() -> String {
+    text::describe(&Traceable::of::<T>().shape())
+}
+
+/// The shape of a program's commands in each of its versions. The default is an unknown shape.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CommandShapes(Vec<u8>);
+pub(crate) struct CommandShapes {
+    latest_version: u32,
+    shape: Shape,
+}
 
 impl CommandShapes {
-    pub(crate) fn of<C: DeserializeOwned>(_latest_version: u32) -> CommandShapes {
-        CommandShapes::default()
+    pub(crate) fn of<C: DeserializeOwned>(latest_version: u32) -> CommandShapes {
+        CommandShapes { latest_version, shape: Shape::clone(&Traceable::of::<C>().shape()) }
     }
 
-    pub(crate) fn changes_since(&self, _stored: &CommandShapes) -> Changes {
-        Changes::default()
+    /// Compares the forms of all versions that both programs have.
+    pub(crate) fn changes_since(&self, stored: &CommandShapes) -> Changes {
+        let mut all = Changes::default();
+        if self.shape == stored.shape {
+            return all;
+        }
+        let latest = self.latest_version.min(stored.latest_version).max(crate::versions::FIRST);
+        let old_versions = stored.shape.versions();
+        let new_versions = self.shape.versions();
+        let steps = Steps::default();
+        for &version in old_versions.union(&new_versions).take_while(|it| **it <= latest) {
+            let old = Form { shape: &stored.shape, version, steps: &steps };
+            let mut found = compare(old, Form { shape: &self.shape, ..old }, Subject::Commands);
+            // A command is written in the lowest version that has its fields. So a program without a field of
+            // this version may never have written this form.
+            if !(old_versions.contains(&version) && new_versions.contains(&version)) {
+                found.withdraw_refusal();
+            }
+            all.misread = all.misread.or(found.misread);
+            all.other = all.other.or(found.other);
+            all.grown = all.grown.or(found.grown);
+        }
+        all.grown.take_if(|_| self.latest_version != stored.latest_version);
+        all
     }
 }
 
+/// The first difference of each kind between two shapes. Each text is a clause that names the place.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
+    /// Stored bytes would certainly get another meaning.
     pub(crate) misread: Option<String>,
+    /// A difference that only explains a later error of decoding.
     pub(crate) other: Option<String>,
+    /// The previous program cannot read some new values, although the version has not risen.
     pub(crate) grown: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StateShapes(Vec<u8>);
-
-pub(crate) fn while_writing<T>(write: impl FnOnce() -> T) -> (T, StateShapes) {
-    (write(), StateShapes::default())
-}
-
-pub(crate) fn while_reading<T>(
-    _stored: &StateShapes,
-    _remedy: &str,
-    read: impl FnOnce() -> T,
-) -> (T, StateShapes) {
-    (read(), StateShapes::default())
-}
-
-pub(crate) fn skipped_keys<T>(read: impl FnOnce() -> T) -> (T, Option<String>) {
-    (read(), None)
+impl Changes {
+    fn withdraw_refusal(&mut self) {
+        self.other = self.misread.take().or(self.other.take());
+    }
 }

@@ -17,6 +17,8 @@ use super::budget::Budget;
 use super::check::{RoundTrip, Survey, Unfit, check_with};
 use super::remedy::{STORED, UNCHECKED_IMAGE};
 use super::self_describing::keeping_order;
+use super::shape::images::{read_section, write_section};
+use super::shape::trace::Traceable;
 use crate::panics::catch;
 use crate::{SnapshotView, versions};
 
@@ -67,7 +69,9 @@ where
         };
         check_with(&state, &trial).map_err(refusal::<T>)?;
         let read = |image: &mut dyn Read| read_back::<T>(image, &Budget::for_read_back()).map(drop);
-        write_and_read(&state, image, read)?.map_err(refusal::<T>)
+        write_section(Traceable::of::<T>(), image, &|image| {
+            write_and_read(&state, image, read)?.map_err(refusal::<T>)
+        })
     })
 }
 
@@ -87,7 +91,7 @@ pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn 
     let state = state.clone();
     Box::new(move |image: &mut dyn Write| {
         Survey::check_unread(&state).map_err(refusal::<T>)?;
-        write(&state, image)
+        write_section(Traceable::UNKNOWN, image, &|image| write(&state, image))
     })
 }
 
@@ -110,10 +114,16 @@ fn warn_of_unchecked_snapshot(state_type: &str) {
 /// in memory until this function returns. The old state is dropped after the new one is complete.
 ///
 /// # Errors
-/// The image cannot be read, or does not contain exactly one `T`. `state` is unchanged then.
+/// The image cannot be read, or does not contain exactly one `T`. A node that knows which type has written the
+/// image also refuses a `T` that would misread it, for example after two fields were swapped. After any error,
+/// `state` is unchanged.
 pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) -> io::Result<()> {
-    let decoded = read(image, |postcard| T::deserialize(postcard))?;
-    *state = decoded.map_err(|error| error.for_restore(type_name::<T>()))?;
+    let mut decoded = Err(ContentError::Decoding(postcard::Error::DeserializeUnexpectedEnd));
+    let change = read_section(Traceable::of::<T>(), image, &mut |image| {
+        decoded = read(image, |postcard| T::deserialize(postcard))?;
+        Ok(decoded.is_ok())
+    })?;
+    *state = decoded.map_err(|error| error.for_restore(type_name::<T>(), change))?;
     Ok(())
 }
 
@@ -131,9 +141,10 @@ impl ContentError {
         *self == ContentError::Decoding(postcard::Error::WontImplement)
     }
 
-    fn for_restore(&self, state_type: &str) -> io::Error {
+    fn for_restore(&self, state_type: &str, change: Option<String>) -> io::Error {
         let remedy = if self.needs_wrapper() { UNCHECKED_IMAGE } else { STORED };
-        let text = format!("the image does not hold a `{state_type}`: {self}; {remedy}");
+        let change = change.map(|change| format!("{change}; ")).unwrap_or_default();
+        let text = format!("the image does not hold a `{state_type}`: {self}; {change}{remedy}");
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 

@@ -10,6 +10,7 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use super::SOME;
 use crate::codec::encode::SerdeError;
+use crate::codec::shape::skipped;
 
 /// The first byte of a positive number with more than 64 bits.
 const BIG_NUMBER: u8 = 0xc2;
@@ -72,7 +73,7 @@ impl<'de> Decoder<'de> {
             major::ARRAY => types::Array::len(self),
             _ => types::Map::len(self),
         };
-        let mut items = Collection { left: len.map_err(SerdeError::new)?, decoder: self };
+        let mut items = Collection { left: len.map_err(SerdeError::new)?, key: &[], decoder: self };
         let value = visit(&mut items)?;
         match items.advance() {
             true => Err(SerdeError::new("a collection has more items than its type")),
@@ -151,6 +152,8 @@ struct Collection<'d, 'de> {
     decoder: &'d mut Decoder<'de>,
     /// The number of unread items, or `None` if a break marks their end.
     left: Option<usize>,
+    /// The input from the latest key of a map on.
+    key: &'de [u8],
 }
 
 impl Collection<'_, '_> {
@@ -183,6 +186,7 @@ impl<'de> MapAccess<'de> for Collection<'_, 'de> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, SerdeError> {
+        self.key = self.decoder.rest;
         self.next_element_seed(seed)
     }
 
@@ -194,6 +198,7 @@ impl<'de> MapAccess<'de> for Collection<'_, 'de> {
         let value = seed.deserialize(&mut *self.decoder)?;
         // A field of a later version reads nothing. But the writer may have had an unknown key of that name.
         if self.left.is_none() && self.decoder.rest.len() == unread_bytes {
+            skipped::note(Decoder { rest: self.key }.take().unwrap_or_default());
             self.decoder.skip_item()?;
         }
         Ok(value)
