@@ -136,9 +136,10 @@ impl BaselineFile {
         BaselineFile { fs, dir, writes: Mutex::default() }
     }
 
-    /// Returns `None` if `storage` has no data directory.
+    /// Returns `None` if `storage` has no data directory of its own. A replica on a host has only a folder.
     pub(crate) fn of(storage: &dyn Storage) -> Option<BaselineFile> {
-        storage.data_dir().map(|(fs, dir)| BaselineFile::new(fs, dir))
+        let (fs, dir) = storage.data_dir().filter(|_| storage.on_host().is_none())?;
+        Some(BaselineFile::new(fs, dir))
     }
 
     /// Reads the baseline, if it describes the directory `own`, or the directory from which `own` was recovered.
