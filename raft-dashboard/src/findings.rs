@@ -87,6 +87,7 @@ kinds! {
     NoMajority = "no-majority", Outage;
     NoLeader = "no-leader", Outage;
     NoRoom = "no-room", Outage;
+    Outvoted = "outvoted", Unsafe;
     LastSpareVoter = "last-spare-voter", Unsafe;
     JointConfiguration = "joint-configuration", Unsafe;
     MixedClusters = "mixed-clusters", Unsafe;
@@ -117,6 +118,7 @@ kinds! {
     Removed = "removed", Warning;
     NotAdded = "not-added", Warning;
     Diverged = "diverged", Warning;
+    ReplayDiffers = "replay-differs", Warning;
     Forgetful = "forgetful", Warning;
     MigrationFails = "migration-fails", Warning;
     TriesMigration = "tries-migration", Warning;
@@ -269,6 +271,15 @@ impl<'e> Judge<'e> {
         let Evidence { cluster, found, .. } = self.evidence;
         let clusters: BTreeSet<_> = found.iter().map(|(.., it)| it.cluster).collect();
         cluster.is_none() && clusters.len() > 1
+    }
+
+    /// Returns a node which reports that `id` is outvoted. A removed node does not count, because it never learns
+    /// of a return.
+    fn outvoted_witness(&self, id: NodeId) -> Option<NodeId> {
+        let is_member = |id| self.freshest.is_none_or(|it| it.configuration.contains(id));
+        let members = self.statuses().filter(|it| is_member(it.id));
+        let mut witnesses = self.status(id).into_iter().chain(members);
+        witnesses.find(|it| it.outvoted.contains(&id)).map(|it| it.id)
     }
 
     /// Returns each impairment of the node once, whether the node itself or its leader reports it.

@@ -266,6 +266,9 @@ fn check_machine(label: Option<&GroupLabel>, machine: &str) -> Result<(), GroupE
     )))
 }
 
+const NO_ACCEPT_CHANGE: &str = "a host does not take `accept_change`, because it does not compare its program \
+    with the previous one; leave the option out";
+
 const NO_NAME: &str =
     "a state machine on a host needs a name; implement `StateMachine::service_name`";
 

@@ -31,21 +31,25 @@ pub enum Trouble {
     RefusesSnapshots,
     /// See [`Status::migration_trial`].
     MigrationFails,
+    /// The replica lists itself in [`Status::outvoted`].
+    Outvoted,
 }
 
 impl Trouble {
     /// Returns the troubles in a status. Those that prevent service come first.
     pub fn all(status: &Status) -> impl Iterator<Item = Trouble> + use<> {
         let lacks_entries = status.durable < status.commit;
+        let differs = status.diverged.is_some() || !status.outvoted.is_empty();
         let all = [
             (!status.running).then_some(Trouble::Stopped),
             status.is_removed().then_some(Trouble::Removed),
+            status.outvoted.contains(&status.id).then_some(Trouble::Outvoted),
             status.waits_for.as_ref().map(|_| Trouble::Waits),
             status.lost.map(|_| Trouble::Repairing),
             (status.disk_full && lacks_entries).then_some(Trouble::CannotStore),
             status.machine_hangs.then_some(Trouble::MachineHangs),
             status.leader.is_none().then_some(Trouble::NoLeader),
-            status.diverged.map(|_| Trouble::Diverged),
+            differs.then_some(Trouble::Diverged),
             (status.disk_full && !lacks_entries).then_some(Trouble::DiskFull),
             status.snapshot_refusal.as_ref().map(|_| Trouble::RefusesSnapshots),
             status
@@ -64,6 +68,7 @@ impl Trouble {
         match self {
             Trouble::Stopped => Some("stopped"),
             Trouble::Removed => Some("removed"),
+            Trouble::Outvoted => Some("outvoted"),
             Trouble::Waits => Some("waiting"),
             Trouble::Repairing => Some("repairing"),
             Trouble::CannotStore => Some("disk-full"),
@@ -82,6 +87,9 @@ impl fmt::Display for Trouble {
         f.write_str(match self {
             Trouble::Stopped => "is stopping",
             Trouble::Removed => "was removed from the members",
+            Trouble::Outvoted => {
+                "was outvoted, and stays out until its state agrees with that of the majority"
+            }
             Trouble::Waits => "waits before it takes part",
             Trouble::Repairing => "has lost entries, and waits for a leader to replace them",
             Trouble::CannotStore => {

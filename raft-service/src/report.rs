@@ -74,6 +74,8 @@ pub fn status_json(address: &str, status: &Status) -> Value {
             "peer": diverged.peer.0,
             "index": diverged.index.0,
         })),
+        "outvoted": Value::from_iter(status.outvoted.iter().map(|id| id.0)),
+        "replay_differs_at": status.replay_differs_at.map(|index| index.0),
         "refused": Value::from_iter(refused(status)),
         "version": status.version,
         "version_known": status.version_known,

@@ -33,7 +33,6 @@ fn of_status(text: &mut Exporter, status: &Status) {
     text.family("raft_role", "gauge", "Whether the node has this role.", roles);
     let leader = status.leader.map_or(0, |leader| leader.0);
     let snapshot = status.snapshot.map_or(0, |last| last.index.0);
-    let diverged = status.diverged;
     for (name, help, value) in [
         ("raft_term", "The node's term.", status.term.0),
         ("raft_leader_id", "The leader that the node knows, 0 if none.", leader),
@@ -56,11 +55,6 @@ fn of_status(text: &mut Exporter, status: &Status) {
             "raft_snapshot_bytes",
             "Bytes of the newest snapshot, where known.",
             status.snapshot_bytes,
-        ),
-        (
-            "raft_diverged",
-            "Whether the state of another member differs from this one's.",
-            diverged.is_some().into(),
         ),
         (
             "raft_disk_full",
@@ -100,6 +94,16 @@ fn of_status(text: &mut Exporter, status: &Status) {
     ] {
         text.single(name, "gauge", help, value);
     }
+    of_divergence(text, status);
+}
+
+fn of_divergence(text: &mut Exporter, status: &Status) {
+    let help = "Whether the state of another member differs from this one's.";
+    text.single("raft_diverged", "gauge", help, status.diverged.is_some().into());
+    let help = "Members whose state differs from that of the majority, as far as this node knows.";
+    text.single("raft_outvoted_members", "gauge", help, status.outvoted.len() as u64);
+    let help = "Whether the node has given other responses in its replay than in their first run.";
+    text.single("raft_replay_differs", "gauge", help, status.replay_differs_at.is_some().into());
 }
 
 fn of_snapshot_refusal(text: &mut Exporter, refusal: Option<&SnapshotRefusal>) {

@@ -138,6 +138,8 @@ impl Node<'_, '_> {
                 Impairment::MachineHangs => {
                     (Kind::MachineHangs, "see its log, and restart the process")
                 }
+                // An outvoted node reports this impairment too, but waiting does not help it.
+                Impairment::Restoring if self.judge.outvoted_witness(id).is_some() => continue,
                 Impairment::Restoring => (Kind::Restoring, "wait until it has finished"),
                 Impairment::RefusesClients => {
                     (Kind::RefusesClients, "set its clock, or renew the certificate")
@@ -161,6 +163,13 @@ impl Node<'_, '_> {
             let problem =
                 format!("node {id} and node {peer} have different states at index {index}");
             self.add(Kind::Diverged, peer, &problem, "see their logs, and docs/troubleshooting.md");
+        }
+        if let Some(index) = status.replay_differs_at {
+            let text = format!(
+                "has given other responses in its replay than in their first run, at or before index {index}"
+            );
+            let remedy = "if its program has changed, start the previous one before the next snapshot; see docs/upgrade-checks.md";
+            self.say(Kind::ReplayDiffers, &text, remedy);
         }
         if let Some(refusal) = &status.snapshot_refusal {
             let text = format!("{}: {refusal}", Trouble::RefusesSnapshots);
@@ -208,6 +217,11 @@ impl Node<'_, '_> {
     /// Adds the reports that matter even if this node gives no status.
     fn reports_of_others(&mut self) {
         let id = self.id;
+        if let Some(witness) = self.judge.outvoted_witness(id) {
+            let remedy = "if its program has changed, halt the rollout, and start the previous program; if that does \
+                          not help, move its data directory away, and let it join with an empty disk";
+            self.add(Kind::Outvoted, witness, &format!("node {id} {}", Trouble::Outvoted), remedy);
+        }
         for status in self.judge.statuses() {
             let witness = status.id;
             for (_, text) in stall_warnings(status).filter(|(follower, _)| *follower == id) {

@@ -1,7 +1,7 @@
 //! Tests of the rules that involve several nodes. `raft-service` has a test with a case for each [`Kind`].
 
 use raft_rsm::raft_core::Member;
-use raft_rsm::{Configuration, Incarnation};
+use raft_rsm::{Configuration, Incarnation, Trouble};
 
 use super::*;
 use crate::testing::status_of_leader;
@@ -118,6 +118,45 @@ fn voter_with_a_new_disk_counts_as_failed_until_it_votes() {
     let learning = Configuration::of_members(voters, [], [member(3, 31)]);
     assert_eq!(kinds(&learning), [Kind::LastSpareVoter, Kind::NotVoterYet]);
     assert_eq!(kinds(&learning.with_voter(member(3, 31))), []);
+}
+
+#[test]
+fn outvoted_voter_is_unsafe_and_a_learner_is_a_warning() {
+    let members = Configuration::new((1..=3).map(NodeId), [NodeId(4)]);
+    for (id, severity) in [(3, Severity::Unsafe), (4, Severity::Warning)] {
+        for witness in [2, id] {
+            let mut answers = healthy(&members);
+            status(&mut answers, witness).outvoted.push(NodeId(id));
+            status(&mut answers, id).impaired.push((NodeId(id), Impairment::Restoring));
+            assert_eq!(judged(&answers), [(Kind::Outvoted, severity)]);
+        }
+    }
+}
+
+#[test]
+fn outvoted_voter_that_is_down_is_the_first_finding() {
+    let mut answers = failing(healthy(&voters(3)), &[3], "refused");
+    status(&mut answers, 2).outvoted.push(NodeId(3));
+    assert_eq!(judged(&answers)[0], (Kind::Outvoted, Severity::Unsafe));
+}
+
+#[test]
+fn removed_node_cannot_report_an_outvoted_voter() {
+    let mut answers = healthy(&voters(4));
+    (1..=4).for_each(|id| status(&mut answers, id).configuration = voters(3));
+    status(&mut answers, 4).outvoted.push(NodeId(3));
+    assert!(judged(&answers).iter().all(|(kind, _)| *kind != Kind::Outvoted));
+}
+
+#[test]
+fn only_the_outvoted_node_itself_is_unready() {
+    let mut answers = healthy(&voters(3));
+    let codes = [2, 3].map(|id| {
+        let status = status(&mut answers, id);
+        status.outvoted.push(NodeId(3));
+        Trouble::all(status).find_map(Trouble::unready_code)
+    });
+    assert_eq!(codes, [None, Some("outvoted")]);
 }
 
 #[test]

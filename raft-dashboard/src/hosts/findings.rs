@@ -176,9 +176,11 @@ fn describe(concern: Concern) -> (Kind, &'static str, &'static str) {
             (Kind::MachineHangs, "whose state machine hangs", "see its log, and restart it")
         }
         Concern::NoLeader => (Kind::KnowsNoLeader, "without a leader", WAIT),
-        Concern::Diverged => {
-            (Kind::Diverged, "whose state differs from that of another", "see its log")
-        }
+        Concern::Diverged => (
+            Kind::Diverged,
+            "whose state differs from that of another",
+            "see its log; if a program has changed, halt the rollout, and start the previous one",
+        ),
         Concern::RefusesSnapshots => (Kind::RefusesSnapshots, "with refused snapshots", SEE_LIST),
         Concern::MigrationFails => (Kind::MigrationFails, "with a failed migration", SEE_LIST),
         Concern::NoVoter => (Kind::NotVoterYet, "joining or leaving", WAIT),

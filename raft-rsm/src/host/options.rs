@@ -18,10 +18,11 @@ use raft_core::{Entry, NodeId};
 use tracing::Instrument;
 
 use self::copy::refuse_copy;
+use super::groups::record::Record;
 use super::groups::{Groups, WAIT_MAX};
 use super::lanes::{Lanes, Threads};
 use super::server::Server;
-use super::{GroupId, Host, NO_NAME, Probe};
+use super::{GroupId, Host, NO_ACCEPT_CHANGE, NO_NAME, Probe};
 use crate::host::client::connector::Hosts;
 use crate::host::groups::events::{Listener, ReplicaEvent};
 use crate::host::groups::replica::{Factory, GroupOptions, Need, Parts};
@@ -30,6 +31,7 @@ use crate::host::server::routes::Routes;
 use crate::host::sleep::link::HostParts;
 use crate::host::sleep::link::contacts::Contacts;
 use crate::identity::node_span;
+use crate::panics::catch;
 use crate::runtime::{Job, within};
 #[cfg(feature = "tokio")]
 use crate::start::sockets::RuntimeKind;
@@ -326,6 +328,7 @@ impl HostOptions {
             let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
             let log = open_log(&env).await?;
             let records = Groups::records(&log, &env.options.dir)?;
+            refuse_accept_change(&records, &options)?;
             let silence = SILENCE_EACH
                 .saturating_mul(records.len().try_into().unwrap_or(u32::MAX))
                 .min(WAIT_MAX);
@@ -414,6 +417,21 @@ async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
             opened => return opened,
         }
         env.runtime.sleep(OPEN_AGAIN).await;
+    }
+}
+
+/// Fails the start of the host, because each replica would otherwise fail by itself. The user's function may know
+/// only the groups that exist, so it is asked about a stored one.
+fn refuse_accept_change(
+    records: &[(GroupId, Record)],
+    options: &GroupOptions,
+) -> Result<(), StartError> {
+    let stored = records.iter().find(|(_, record)| matches!(record, Record::Replica(_)));
+    let options = stored
+        .and_then(|(group, _)| catch("the function for the options", || options(*group)).ok());
+    match options.and_then(|it| it.accept_change) {
+        Some(_) => Err(StartError::Options(NO_ACCEPT_CHANGE)),
+        None => Ok(()),
     }
 }
 

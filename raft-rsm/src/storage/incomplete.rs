@@ -10,6 +10,7 @@ use std::io;
 use std::path::Path;
 
 use super::StorageError;
+use super::baseline::BASELINE;
 use super::data_dir::{self, IDENTITY, STATE};
 use super::fs::{FileSystem, Lock, empty_if_missing};
 
@@ -44,9 +45,13 @@ pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, Sto
 /// Invalidates an earlier copy in the marked and locked directory `dir`, by removing its file `identity`. The
 /// presence of `identity` means that all other files are complete, so `identity` must be durably removed
 /// before any other file changes.
+///
+/// Also removes a baseline that `rm -r DIR/*` has left. It may describe a later program than the copy's, and the
+/// restored node would then refuse the right one.
 pub(super) fn discard_earlier_copy(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    let identity = dir.join(IDENTITY);
-    empty_if_missing(fs.remove(&identity)).map_err(StorageError::io("remove", &identity))?;
+    for path in [IDENTITY, BASELINE].map(|name| dir.join(name)) {
+        empty_if_missing(fs.remove(&path)).map_err(StorageError::io("remove", &path))?;
+    }
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 

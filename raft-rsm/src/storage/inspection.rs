@@ -233,7 +233,15 @@ impl Original for Inspection {
     }
 
     fn baseline(&self) -> Option<Baseline> {
-        BaselineFile::new(Arc::clone(&self.fs), self.dir.clone()).read(self.identity.incarnation)
+        let file = BaselineFile::new(Arc::clone(&self.fs), self.dir.clone());
+        let baseline = file.read(self.identity.incarnation);
+        if baseline.is_none() {
+            tracing::warn!(
+                "this data has no baseline, so the trial cannot notice a changed `apply`, or a changed type that \
+                 still decodes; only the data directory of a node has one, see docs/upgrade-checks.md"
+            );
+        }
+        baseline
     }
 }
 

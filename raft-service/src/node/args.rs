@@ -127,6 +127,11 @@ pub struct NodeArgs {
     /// [default: the newest version]
     #[arg(long, value_name = "N")]
     version_max: Option<u32>,
+    /// Accept one deliberate change of the program that a node has refused. The refusal prints the
+    /// value. Restart every node with it: see docs/upgrade-checks.md. A used or expired value has no
+    /// effect
+    #[arg(long, value_name = "N")]
+    accept_change: Option<u64>,
     /// Let the leader answer reads with `--consistency lease` without asking other nodes. This
     /// relies on clocks that drift by at most N parts per million. Use the same value on all nodes,
     /// and do not use such reads while some nodes run without this option [default: no leases]
@@ -297,6 +302,7 @@ impl NodeArgs {
         options.snapshot_log_bytes = self.snapshot_log_bytes.unwrap_or(options.snapshot_log_bytes);
         options.snapshot_log_ratio = self.snapshot_log_ratio.unwrap_or(options.snapshot_log_ratio);
         options.version_max = self.version_max.unwrap_or(options.version_max);
+        options.accept_change = self.accept_change.or(options.accept_change);
         options.priority = self.priority.unwrap_or(options.priority);
     }
 }

@@ -15,7 +15,7 @@ use super::backup_set::BackupSet;
 use super::entries::{Lines, print_entries};
 use super::group_list::{GroupList, groups};
 use super::stopped_host;
-use super::trial::{Checked, Machines, NO_MACHINE, outcome_of_groups, try_group};
+use super::trial::{Checked, Machines, NO_MACHINE, outcome_of_groups, try_group, warnings};
 use super::view::in_words;
 use crate::command_line::named;
 use crate::failure::Failure;
@@ -28,6 +28,8 @@ const CHECK_MORE: &str =
     "to test a state in memory, run `inspect --try-restore` with the service's own program";
 const CHECK_DATABASE: &str = "to test the database, restore a backup, and start a node on it";
 
+const NO_BASELINE: &str = "for the groups of hosts, the trial cannot notice a changed `apply`, or a changed type that still decodes";
+
 #[derive(Debug, Args)]
 #[command(after_help = named("\
 The command verifies the checksums of the log and of the snapshot, and compares a backup with its list of files. It changes nothing. The node may be running. If a file \
@@ -35,7 +37,9 @@ is damaged, the command prints the intact part, and ends with exit code 2. So ex
 intact, and with --entries that each requested entry that the log holds was printed.
 
 \"intact\" means only that the bytes are as they were written. --try-restore also shows whether the state machine can read \
-them, and ends with exit code 2 if it cannot. It needs the service's own program, and a state that is in memory.
+them, and ends with exit code 2 if it cannot. It needs the service's own program, and a state that is in memory. On the data \
+directory of a node, but not on a backup, it also compares this program with the previous one, as a start would. Warnings do not \
+change the exit code. See docs/upgrade-checks.md.
 
 --entries prints the index, the term, the kind, the content and the date of each entry. The service's own program adds \
 the command as JSON, or the reason why it cannot read the command. To undo a command, see docs/backups.md.
@@ -118,7 +122,8 @@ fn inspect_with(args: &InspectArgs, machines: Option<Machines>) -> Result<(), Fa
     }
     let found = Inspection::of(&args.data).map_err(Failure::caused)?;
     let machines = machines.filter(|_| found.damage.is_none());
-    let checked = machines.map_or(Checked::Bytes, |it| it.try_restore(&found, named));
+    let tried = machines.map(|it| warnings::collect(|| it.try_restore(&found, named)));
+    let (checked, warnings) = tried.unwrap_or((Checked::Bytes, Vec::new()));
     let read = |first, last, bytes_max| found.entries(first, last, bytes_max);
     let printed = match &args.entries {
         Some(wanted) => {
@@ -126,9 +131,16 @@ fn inspect_with(args: &InspectArgs, machines: Option<Machines>) -> Result<(), Fa
             let lines = Lines { machine, date: &found.dates(), ..lines };
             found.state.iter().try_for_each(|state| print_entries(state, read, wanted, &lines))
         }
-        None if args.json => print_line(&summary_json(&found, &checked).to_string()),
+        None if args.json => {
+            let mut summary = summary_json(&found, &checked);
+            summary["warnings"] = json!(warnings);
+            print_line(&summary.to_string())
+        }
         None => print_line(&summary_text(&found, &checked)),
     };
+    for warning in warnings {
+        tell(&format!("warning: {warning}"));
+    }
     found.damage.map_or(checked.outcome().and(printed), |damage| Err(Failure::caused(damage)))
 }
 
@@ -192,9 +204,7 @@ fn inspect_set(
 
 pub(super) fn print_groups(table: &str, is_trial: bool) -> Result<(), Failure> {
     print_line(table.trim_end())?;
-    if !is_trial {
-        tell(&format!("note: {CHECK_MORE}"));
-    }
+    tell(&format!("note: {}", if is_trial { NO_BASELINE } else { CHECK_MORE }));
     Ok(())
 }
 

@@ -37,7 +37,7 @@ Each problem of the cluster is a warning on stderr, or with --json an item of `f
 means only that a node has given its status. The exit code is 2 if none has.
 
 With --check, exit code 0 means that it is safe to stop one node: there is one leader, no joint configuration is in \
-force, and each voter is in contact with the leader, can serve, and has applied all that was committed when the check began. \
+force, and each voter is in contact with the leader, can serve, is not outvoted, and has applied all that was committed when the check began. \
 Otherwise the exit code is 1. One or two voters pass under the same conditions, although such a cluster takes no commands \
 while a voter is stopped.")]
 pub(super) struct StatusArgs {

@@ -1,5 +1,7 @@
 //! The state machines for `inspect`, and the report of what a command has checked.
 
+pub(super) mod warnings;
+
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -434,6 +434,11 @@ fn commands_for_hosts_and_for_nodes_point_to_each_other() {
 fn wrong_options_for_hosts_get_advice() {
     let hosts = Hosts::new(2);
     hosts.site.fails(&mut hosts.own("host --id 1 --auto"), 2, "does not take --auto");
+    hosts.site.fails(
+        &mut hosts.own("host --id 1 --accept-change 1"),
+        2,
+        "does not take --accept-change",
+    );
     hosts.site.fails(&mut hosts.own("host --id 3"), 2, "add it as 3=HOST:PORT");
     hosts.site.fails(hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID"), 2, "a random one");
     let _first = hosts.start(1, " --verify-start");
@@ -444,4 +449,38 @@ fn wrong_options_for_hosts_get_advice() {
     hosts.shows("hosts", r#""kind":"foreign-node""#);
     eventually("no readiness", || http.get("/readyz").text().contains("refuses it").then_some(()));
     hosts.fails("group create 1 --machine lengths --on 1,2", 2, "cluster 00000000000000");
+}
+
+#[test]
+fn host_ignores_the_variable_that_accepts_a_change() {
+    let hosts = Hosts::new(1);
+    let _host = hosts.site.start("host", hosts.own("host --id 1").env("RAFT_ACCEPT_CHANGE", "1"));
+    hosts.site.wait_for("host.out", "ready");
+    hosts.json("group create 1 --machine lengths --on 1");
+}
+
+#[test]
+fn host_refuses_the_option_that_accepts_a_change() {
+    let hosts = Hosts::new(1);
+    let line = "host --id 1 --config hosts.toml --cluster-id 00000000000000aa";
+    let accepting = || hosts.site.program("hosts::accepting_host_main", line);
+    let create = "group create 1 --machine lengths --on 1";
+    let empty = hosts.site.start("host", &mut accepting());
+    hosts.site.wait_for("host.out", "ready");
+    hosts.fails(create, 1, "does not take `accept_change`");
+    drop(empty);
+    let host = hosts.start(1, "");
+    hosts.json(create);
+    drop(host);
+    hosts.site.fails(&mut accepting(), 2, "does not take `accept_change`");
+}
+
+#[test]
+#[ignore = "other tests run it as a process"]
+fn accepting_host_main() {
+    let Ok(line) = std::env::var(LINE) else { return };
+    let service = Service::host(|host| {
+        host.machine(|_| Lengths::<0>(0)).options(|_, options| options.accept_change = Some(1))
+    });
+    exit_after(service, &line);
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
+mod changed_program;
 mod checked_results;
 mod forwarded_ports;
 mod guides;

@@ -19,6 +19,9 @@ pub(crate) const LINE: &str = "SERVICE_COMMAND_LINE";
 /// If this variable is set, each restore takes that many seconds.
 pub(crate) const RESTORE_SECONDS: &str = "SERVICE_RESTORE_SECONDS";
 
+/// If this variable is set, the service is a stricter program, which ignores negative commands.
+pub(crate) const STRICT: &str = "SERVICE_IS_STRICT";
+
 /// The output of the test runner, which precedes that of the service.
 const RUNNER_OUTPUT: &str = "\nrunning 1 test\n";
 
@@ -36,7 +39,9 @@ impl StateMachine for Counter {
     type Answer = i64;
 
     fn apply(&mut self, _: &Context, add: i64) -> i64 {
-        self.0 += add;
+        if add >= 0 || std::env::var_os(STRICT).is_none() {
+            self.0 += add;
+        }
         self.0
     }
 
@@ -60,6 +65,9 @@ struct OwnArgs {
     /// The leader writes its fencing number into this file, and panics if it cannot
     #[arg(long)]
     fence: Option<PathBuf>,
+    /// The nodes compare their checksums after this many entries
+    #[arg(long, default_value_t = 1024)]
+    check_entries: u64,
 }
 
 #[derive(clap::Subcommand)]
@@ -71,8 +79,10 @@ enum OwnCommand {
 #[ignore = "other tests run it as a process"]
 fn service_main() {
     let Ok(line) = std::env::var(LINE) else { return };
-    let service = Service::with_args(|OwnArgs { fence }, _| {
-        Ok(Node::new(Counter(0)).while_leading(move |_, leadership| {
+    let service = Service::with_args(|OwnArgs { fence, check_entries }, _| {
+        let node =
+            Node::new(Counter(0)).options(move |it| it.divergence_check_entries = check_entries);
+        Ok(node.while_leading(move |_, leadership| {
             let number = leadership.fencing_number().to_string();
             fence.iter().for_each(|file| fs::write(file, &number).unwrap());
             async {}

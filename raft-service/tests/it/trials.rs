@@ -30,6 +30,7 @@ fn only_the_right_program_passes_the_trial_of_a_backup() {
 
     let trial = "inspect --data copy --try-restore --json";
     assert_eq!(site.json(&mut site.service(trial))["checked"], json!(["bytes", "restore"]));
+    assert!(site.read("command.out").contains("this data has no baseline"));
     site.fails(&mut site.raftctl(trial), 2, "the service's own program");
     site.fails(&mut site.program("trials::stateless_main", trial), 2, "cannot restore it: entry");
     let failed: Value = site.read("command.out").parse().unwrap();

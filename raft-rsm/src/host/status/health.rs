@@ -90,6 +90,7 @@ impl Health {
                 | Trouble::CannotStore
                 | Trouble::MachineHangs
                 | Trouble::Diverged
+                | Trouble::Outvoted
                 | Trouble::RefusesSnapshots
                 | Trouble::DiskFull => own_trouble = own_trouble.or(Some(trouble)),
             }
@@ -147,7 +148,7 @@ impl Warning {
             Warning::Trouble(Trouble::CannotStore | Trouble::DiskFull) => Concern::DiskFull,
             Warning::Trouble(Trouble::MachineHangs) => Concern::MachineHangs,
             Warning::Trouble(Trouble::NoLeader) => Concern::NoLeader,
-            Warning::Trouble(Trouble::Diverged) => Concern::Diverged,
+            Warning::Trouble(Trouble::Diverged | Trouble::Outvoted) => Concern::Diverged,
             Warning::Trouble(Trouble::RefusesSnapshots) => Concern::RefusesSnapshots,
             Warning::Trouble(Trouble::MigrationFails) => Concern::MigrationFails,
             Warning::Trouble(Trouble::Removed) | Warning::NoVoter => Concern::NoVoter,

@@ -153,6 +153,8 @@ fn cause(kind: Kind, survey: &mut Survey) {
         Kind::Removed => _ = survey.outsider(),
         Kind::NotAdded => survey.outsider().configuration = Configuration::default(),
         Kind::Diverged => survey.at(2).diverged = Some(from_fields(json!([3, 7]))),
+        Kind::Outvoted => survey.at(1).outvoted.push(two),
+        Kind::ReplayDiffers => survey.at(2).replay_differs_at = Some(LogIndex(7)),
         Kind::Forgetful => survey.at(1).forgetful.push(two),
         Kind::MigrationFails => {
             survey.at(2).migration_trial = Some(from_fields(json!([2, "no such table"])))

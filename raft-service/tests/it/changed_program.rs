@@ -1,0 +1,204 @@
+//! A rollout of a stricter `apply`, under load, and under a supervisor that restarts each process that ends.
+
+use std::process::Command;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
+use std::time::Duration;
+
+use raft_rsm::{Client, Cluster, ConnectOptions, NodeId, block_on};
+use test_support::{Process, TIME_LIMIT, eventually};
+
+use crate::processes::{Counter, Query, STRICT, Site};
+
+const REFUSAL: &str = "gives other responses";
+
+struct Supervised {
+    command: Command,
+    process: Process,
+    /// The last line of each run of `command` that has ended by itself.
+    errors: Vec<String>,
+}
+
+struct Supervisor {
+    nodes: Vec<Supervised>,
+    site: Site,
+    client: Client<Counter>,
+}
+
+impl Supervisor {
+    fn new(count: usize) -> Supervisor {
+        let site = Site::new(count);
+        let cluster: Cluster = site.list(count).parse().unwrap();
+        let client = ConnectOptions::new(&cluster).deadline(TIME_LIMIT).connect();
+        let mut supervisor = Supervisor { nodes: Vec::new(), site, client };
+        (1..=count).for_each(|id| supervisor.deploy(id, false, ""));
+        supervisor.wait_until_safe();
+        supervisor
+    }
+
+    fn list(&self) -> String {
+        self.site.list(self.site.addresses.len())
+    }
+
+    /// Kills the node if it runs, and starts the chosen program.
+    fn deploy(&mut self, id: usize, is_strict: bool, options: &str) {
+        if id <= self.nodes.len() {
+            self.nodes.remove(id - 1);
+        }
+        // Node 3 must not lead, because a stricter leader gives wrong responses until it is outvoted.
+        let timeout_ms = if id == 3 { 3000 } else { 500 };
+        let mut command = self.site.service(&format!(
+            "node --auto --id {id} --data node{id} --cluster {} --check-entries 16 --heartbeat-ms 100 \
+             --election-timeout-ms {timeout_ms} --priority {}{options}",
+            self.list(),
+            u8::from(id != 3),
+        ));
+        command.envs(is_strict.then_some((STRICT, "1")));
+        let process = self.site.start(&format!("node{id}"), &mut command);
+        self.nodes.insert(id - 1, Supervised { command, process, errors: Vec::new() });
+    }
+
+    fn supervise_until(&mut self, goal: &str, is_reached: impl Fn(&Supervisor) -> bool) {
+        eventually(goal, || {
+            for (id, node) in (1..).zip(&mut self.nodes) {
+                if !node.process.runs() {
+                    let log = self.site.read(&format!("node{id}.log"));
+                    assert_eq!(node.process.wait(), 2, "{log}");
+                    node.errors.extend(log.lines().last().map(str::to_owned));
+                    node.process = self.site.start(&format!("node{id}"), &mut node.command);
+                }
+            }
+            is_reached(self).then_some(())
+        });
+    }
+
+    /// Returns the exit code and the stderr of `status --check`.
+    fn check(&self) -> (i32, String) {
+        let line = format!("status --check --cluster {}", self.list());
+        let (code, _, stderr) = self.site.run(&mut self.site.raftctl(&line), "");
+        (code, stderr)
+    }
+
+    fn wait_until_safe(&mut self) {
+        self.supervise_until("a check that passes", |it| it.check().0 == 0);
+    }
+
+    /// Waits until the node has recorded enough for the stricter program's trial to end with `code`.
+    fn wait_for_trial(&mut self, id: usize, code: i32) {
+        let line = format!("inspect --data node{id} --try-restore --json");
+        self.supervise_until("a trial that notices the change", |it| {
+            let ran = it.site.run(it.site.service(&line).env(STRICT, "1"), "");
+            ran.0 == code && ran.1.contains(REFUSAL) && ran.2.contains(REFUSAL)
+        });
+    }
+
+    /// Gives the nodes the stricter program in turn, like an operator who ignores all errors.
+    fn roll_out_in_vain(&mut self, ids: &[usize]) {
+        ids.iter().for_each(|id| self.wait_for_trial(*id, 2));
+        for id in ids {
+            self.deploy(*id, true, "");
+            self.supervise_until("two refusals", |it| it.nodes[id - 1].errors.len() >= 2);
+            for error in &self.nodes[id - 1].errors {
+                assert!(error.contains(REFUSAL) && !error.contains("empty"), "{error}");
+            }
+            assert_ne!(self.check().0, 0);
+        }
+    }
+
+    fn wait_for_total(&mut self, total: i64) {
+        for id in (1..).map(NodeId).take(self.nodes.len()) {
+            self.supervise_until("the total on each node", |it| {
+                block_on(it.client.query_at(id, &Query::Total)) == Ok(total)
+            });
+        }
+    }
+
+    /// Runs `rollout` under load, and returns to the previous program. The function that `rollout` gets sends a
+    /// command which the stricter program would ignore.
+    fn survives(mut self, rollout: impl FnOnce(&mut Supervisor, &dyn Fn())) {
+        let session = self.client.session();
+        let (commands, received) = channel();
+        let load = thread::spawn(move || {
+            let mut total = 0;
+            loop {
+                let add = match received.recv_timeout(Duration::from_millis(20)) {
+                    Ok(add) => add,
+                    Err(RecvTimeoutError::Timeout) => 1,
+                    Err(RecvTimeoutError::Disconnected) => return total,
+                };
+                total += add;
+                assert_eq!(block_on(session.propose(&add)), Ok(total));
+            }
+        });
+        rollout(&mut self, &|| commands.send(-1000).unwrap());
+        (1..=3).for_each(|id| self.deploy(id, false, ""));
+        self.wait_until_safe();
+        drop(commands);
+        self.wait_for_total(load.join().unwrap());
+        assert!(self.nodes.iter().all(|node| node.errors.is_empty()));
+    }
+}
+
+#[test]
+fn stricter_program_cannot_undo_an_earlier_command() {
+    Supervisor::new(3).survives(|cluster, subtract| {
+        subtract();
+        cluster.roll_out_in_vain(&[3, 2, 1]);
+    });
+}
+
+#[test]
+fn outvoted_node_stays_out_until_the_previous_program() {
+    Supervisor::new(3).survives(|cluster, subtract| {
+        cluster.deploy(3, true, "");
+        cluster.wait_until_safe();
+        subtract();
+        cluster.supervise_until("a stop", |it| !it.nodes[2].errors.is_empty());
+        assert!(cluster.nodes[2].errors[0].contains("has diverged"));
+        cluster.supervise_until("the finding", |it| {
+            let (code, stderr) = it.check();
+            assert_ne!(code, 0);
+            code == 1 && stderr.contains("node 3 was outvoted")
+        });
+        cluster.roll_out_in_vain(&[2, 1]);
+    });
+}
+
+#[test]
+fn printed_value_accepts_one_change_on_all_nodes() {
+    let mut cluster = Supervisor::new(2);
+    assert_eq!(block_on(cluster.client.session().propose(&-1)), Ok(-1));
+    cluster.roll_out_in_vain(&[2, 1]);
+    let (_, rest) = cluster.nodes[0].errors[0].split_once("RAFT_ACCEPT_CHANGE=").unwrap();
+    let option = format!(" --accept-change {}", rest.split(' ').next().unwrap());
+    (1..=2).for_each(|id| cluster.deploy(id, true, &option));
+    cluster.wait_for_total(0);
+}
+
+#[test]
+fn single_node_only_warns_of_a_replay_that_differs() {
+    let mut cluster = Supervisor::new(1);
+    assert_eq!(block_on(cluster.client.session().propose(&-1)), Ok(-1));
+    cluster.wait_for_trial(1, 0);
+    cluster.deploy(1, true, " --accept-change 1");
+    cluster.supervise_until("the warning", |it| {
+        let (code, stderr) = it.check();
+        code == 0 && stderr.contains("other responses in its replay")
+    });
+}
+
+#[test]
+fn restore_removes_a_baseline_that_was_left_behind() {
+    let cluster = Supervisor::new(1);
+    let site = &cluster.site;
+    let list = cluster.list();
+    site.json(&mut site.raftctl(&format!("backup --to copy --json --timeout 60 --cluster {list}")));
+    let left = site.path("emptied/.baseline");
+    std::fs::create_dir(site.path("emptied")).unwrap();
+    eventually("a baseline", || std::fs::copy(site.path("node1/.baseline"), &left).ok());
+    drop(cluster.nodes);
+    site.json(
+        &mut site.raftctl(&format!("restore --from copy --data emptied --members {list} --json")),
+    );
+    assert!(!left.exists());
+}
