@@ -90,7 +90,7 @@ impl ProgramCheck {
             let is_new_node = log.terms.last().index <= LogIndex(1) && log.snapshot.is_none();
             let accepted =
                 Some(Accepted { value, agreed_at: is_new_node.then_some(LogIndex::ZERO) });
-            baseline = Baseline { accepted, differing: baseline.differing, ..Baseline::default() };
+            baseline = Baseline { accepted, ..Baseline::default() };
         }
         baseline.incarnation = Some(log.incarnation);
         let remedy = acceptance.remedy(baseline.accepted);
@@ -163,24 +163,4 @@ fn drop_outdated(baseline: &mut Baseline, log: &Restored) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn valid(given: u64, hours_since_1970: u64, used: Option<u64>) -> bool {
-        let used = used.map(|value| Accepted { value, agreed_at: None });
-        Acceptance { given: Some(given), hours_since_1970 }.valid_value(used).is_some()
-    }
-
-    #[test]
-    fn value_is_valid_once_and_for_a_day() {
-        assert!(valid(500, 500, None) && valid(500, 524, Some(499)) && valid(501, 500, Some(500)));
-        assert!(
-            !valid(500, 500, Some(500)) && !valid(500, 525, None) && !valid(u64::MAX, 500, None)
-        );
-    }
-
-    #[test]
-    fn next_value_is_valid_with_a_wrong_or_missing_clock() {
-        assert!(valid(1, 0, None) && valid(901, 500, Some(900)));
-    }
-}
+mod tests;

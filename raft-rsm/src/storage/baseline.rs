@@ -205,6 +205,38 @@ mod tests {
     }
 
     #[test]
+    fn baseline_keeps_its_bytes() {
+        let id = EntryId::new(raft_core::Term(2), LogIndex(9));
+        let baseline = Baseline {
+            accepted: Some(Accepted { value: 300, agreed_at: Some(LogIndex(4)) }),
+            state: Some((id, StateShapes::default())),
+            checksums: vec![Recorded { id, checksum: 5, is_confirmed: true }],
+            differing: [(NodeId(3), LogIndex(6))].into(),
+            outvoted: Some(Outvoted {
+                index: LogIndex(8),
+                own: Some(10),
+                majority: 11,
+                last: id,
+                is_committed: true,
+            }),
+            ..of(7)
+        };
+        let parts: [&[u8]; 9] = [
+            b"RAFTBAS\x01",
+            &[1, 7],                     // incarnation
+            &[1, 0xac, 2, 1, 4],         // accepted
+            &[0, 0],                     // commands
+            &[1, 2, 9, 0, 0],            // state
+            &[1, 2, 9, 5, 1],            // checksums
+            &[1, 3, 6],                  // differing
+            &[1, 8, 1, 10, 11, 2, 9, 1], // outvoted
+            &[25, 193, 191, 172],        // CRC32
+        ];
+        assert_eq!(baseline.encode().unwrap(), parts.concat());
+        assert_eq!(Baseline::decode(&parts.concat()), Some(baseline));
+    }
+
+    #[test]
     fn cut_or_changed_baseline_is_not_decoded() {
         let bytes = of(7).encode().unwrap();
         assert_eq!(Baseline::decode(&bytes), Some(of(7)));

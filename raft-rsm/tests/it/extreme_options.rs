@@ -122,7 +122,7 @@ const KNOBS: &[Knob] = knobs! {
     node.core.limits.kept_entries_max, node.core.limits.kept_bytes_max,
     node.core.limits.write_bytes_max, node.core.limits.reads_pending_max,
 
-    node.snapshot_log_bytes, node.snapshot_log_ratio, node.snapshot_chunk_bytes,
+    node.snapshot_log_bytes, node.snapshot_log_ratio, node.snapshot_chunk_bytes, node.accept_change,
     node.snapshot_bytes_per_second_max, node.snapshots_sending_max, node.snapshot_bytes_max,
     node.request_timeout, node.apply_stall_max, node.apply_inline_max, node.batch_delay_max,
     node.large_command_bytes, node.snapshot_timeout, node.requests_pending_max,

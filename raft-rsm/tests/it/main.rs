@@ -1,6 +1,7 @@
 //! Integration tests.
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod changed_programs;
 mod client;
 mod client_backup;
 mod client_service;

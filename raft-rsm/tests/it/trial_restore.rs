@@ -4,9 +4,11 @@ use std::io::{self, Read};
 use std::marker::PhantomData;
 
 use raft_rsm::storage::Inspection;
-use raft_rsm::{Context, NodeId, ServeOptions, SnapshotView, StateMachine, block_on};
-use serde::Serialize;
+use raft_rsm::{
+    Context, NodeId, SelfDescribing, ServeOptions, SnapshotView, StateMachine, block_on,
+};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use test_support::eventually;
 
@@ -103,6 +105,29 @@ fn trial_names_the_step_that_fails() {
 fn trial_finds_a_bad_restore_before_the_first_snapshot() {
     let (backup, _dir) = backup(false);
     assert_fails(backup.try_restore(machine(Quirk::RestoresJson)), "its own snapshot");
+}
+
+#[test]
+fn trial_fails_on_a_key_that_it_has_skipped() {
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Sale {
+        cents: u32,
+        buyer: Option<String>,
+    }
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Shorter {
+        cents: u32,
+    }
+    let data = tempfile::tempdir().unwrap();
+    let options = ServeOptions::auto(&members(1), NodeId(1), data.path());
+    let first = Count::<SelfDescribing<Sale>>::default;
+    let raft = block_on(on_pipes(&Pipes::default())(1, options).serve(first())).unwrap();
+    let sale = || SelfDescribing::new(Sale { cents: 5, buyer: Some("Ada".into()) });
+    eventually("a command", || block_on(raft.propose(sale())).ok());
+    block_on(raft.shutdown());
+    let found = Inspection::of(data.path()).unwrap();
+    found.try_restore(first()).unwrap();
+    assert_fails(found.try_restore(Count::<SelfDescribing<Shorter>>::default()), "buyer");
 }
 
 #[test]

@@ -133,6 +133,9 @@ impl Applier {
             return Err(refused("its repair is not complete; use the data of another node"));
         }
         let image = data.image()?;
+        if image.as_ref().is_some_and(|it| it.len_bytes() == STUB_BYTES) {
+            return Err(unreadable("its state is in a database, but the machine has none".into()));
+        }
         let log =
             log.restored(owner.identity.incarnation, image.as_ref().map(|it| it.meta().clone()));
         let acceptance = Acceptance::new(None, self.shared.tasks.runtime.wall_time());
@@ -141,11 +144,6 @@ impl Applier {
                 .map_err(|problem| refused(&problem))?;
         self.check_program(&check);
         if let Some(image) = image {
-            if image.len_bytes() == STUB_BYTES {
-                return Err(unreadable(
-                    "its state is in a database, but the machine has none".into(),
-                ));
-            }
             let meta = image.meta().clone();
             let last = meta.last;
             let loaded = self.try_image(meta, &mut BufReader::new(image));

@@ -71,8 +71,8 @@ impl ApplySchedule {
             self.is_urgent = true;
         }
         let Some(commits) = &mut self.commits else { return };
-        // If the applier refuses the replay, the database must still be as the previous program has left it.
-        if state.checks_replay() {
+        // If the state proves wrong, the database must still be as the previous program has left it.
+        if state.is_unchecked() {
             return;
         }
         self.queue.set_durable(durable());

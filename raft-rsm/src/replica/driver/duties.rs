@@ -207,7 +207,8 @@ impl Duties {
     /// An outvoted node gets a limit that no log reaches, so that it neither campaigns nor votes.
     fn set_vote_limit(&self, state: &mut State) {
         let (last, index) = self.identity.as_ref().map(|it| it.vote_limit()).unwrap_or_default();
-        state.node.set_vote_limit(last, if state.is_outvoted { LogIndex(u64::MAX) } else { index });
+        let abstains = self.divergence.as_ref().is_some_and(|it| it.abstains(state));
+        state.node.set_vote_limit(last, if abstains { LogIndex(u64::MAX) } else { index });
     }
 
     fn divergence(&mut self, state: &State) -> &mut DivergenceCheck {
@@ -236,6 +237,7 @@ impl Duties {
             || self.snapshots.has_work(state, &self.disk_space)
             || self.catch_ups.has_work(state)
             || self.followers.has_work(state)
+            || state.is_outvoted
             || self.recording.as_ref().is_some_and(|recording| recording.has_work(state))
     }
 

@@ -169,7 +169,8 @@ impl State {
 
     /// Returns the fencing number, if this node may do the work of a leader.
     pub(super) fn leadership(&self) -> Option<u64> {
-        (self.leads_up_to_date() && self.is_founded).then_some(self.fencing_number)
+        (self.leads_up_to_date() && self.is_founded && !self.is_outvoted)
+            .then_some(self.fencing_number)
     }
 
     /// Returns the current log time, as far as this node knows it.

@@ -9,8 +9,8 @@
 //! notes in its baseline that it was outvoted. The other members remember it too, and tell the node, because a host
 //! keeps no baseline.
 //!
-//! While `State::is_outvoted` is set, the node applies entries. But it answers no query, takes no part in elections,
-//! takes no snapshot, and sends no checksum.
+//! While `State::is_outvoted` is set, the node applies entries. But it answers no query, does no work of a leader,
+//! stores no state, and sends no checksum.
 
 mod comparison;
 
@@ -22,7 +22,7 @@ pub(super) use self::comparison::is_majority;
 use self::comparison::{Comparison, Finding, Heard};
 use super::NEVER;
 use crate::error::StopReason;
-use crate::replica::checksum::{ANEW_EACH_ENTRIES, ChecksumPoint};
+use crate::replica::checksum::{ANEW_EACH_ENTRIES, ChecksumPoint, covers};
 use crate::replica::driver::Stored;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
@@ -53,6 +53,8 @@ pub(super) struct DivergenceCheck {
     stop_at: Option<Duration>,
     /// The members that have not compared their checksums with this node since its start.
     unanswered: Vec<NodeId>,
+    /// Whether the node has told these members of its start. That message must precede its checksums.
+    has_announced: bool,
     questions: u32,
     ask_at: Duration,
     remind_at: Duration,
@@ -69,6 +71,7 @@ impl DivergenceCheck {
             outvoted: None,
             stop_at: None,
             unanswered: Vec::new(),
+            has_announced: false,
             questions: 0,
             ask_at: Duration::ZERO,
             remind_at: Duration::ZERO,
@@ -79,7 +82,9 @@ impl DivergenceCheck {
     /// Returns `None` if the node has nothing to compare yet.
     pub(super) fn at_start(stored: &Stored, state: &mut State) -> Option<Box<DivergenceCheck>> {
         let outvoted = stored.check.as_ref().and_then(|it| it.baseline.outvoted);
-        let first_point = state.options.divergence_check_entries.min(ANEW_EACH_ENTRIES);
+        // A node with a baseline exchanges checksums from its first entry on: see `recording.rs`.
+        let first_point_max = if stored.check.is_some() { 1 } else { ANEW_EACH_ENTRIES };
+        let first_point = state.options.divergence_check_entries.min(first_point_max);
         let started_at = stored.state_index();
         let had_checksum = (1..=state.node.last().index.max(started_at).0).contains(&first_point);
         if !had_checksum && outvoted.is_none() {
@@ -110,14 +115,22 @@ impl DivergenceCheck {
         self.outvoted
     }
 
-    pub(super) fn outvoted_peers(&self) -> impl Iterator<Item = NodeId> {
-        self.comparison.outvoted().map(|(peer, _)| peer)
+    /// Returns whether the node must take no part in elections. If it does not know that the disputed entries are
+    /// committed, it needs a leader before it can agree again, and the other voters may need its vote for that.
+    pub(super) fn abstains(&self, state: &State) -> bool {
+        self.outvoted.is_some_and(|it| it.index <= state.node.commit())
+    }
+
+    /// Returns the outvoted members, each with the index of the disputed checksum.
+    pub(super) fn outvoted_peers(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
+        self.comparison.outvoted().map(|(peer, majority)| (peer, majority.index))
     }
 
     pub(super) fn publish(&self, status: &mut Status) {
         status.diverged = self.comparison.found();
         status.outvoted.clear();
-        for id in self.outvoted_peers().chain(self.outvoted.map(|_| status.id)) {
+        let peers = self.outvoted_peers().map(|(peer, _)| peer);
+        for id in peers.chain(self.outvoted.map(|_| status.id)) {
             status.outvoted.insert(status.outvoted.partition_point(|other| *other < id), id);
         }
     }
@@ -151,7 +164,8 @@ impl DivergenceCheck {
             return Ok(());
         }
         let wait = NEW_MAJORITY_WAIT.saturating_add(state.election_timeout());
-        if *self.stop_at.get_or_insert(state.after(wait)) <= state.now {
+        // A leader cannot wait, because it would answer commands from its wrong state.
+        if state.leads() || *self.stop_at.get_or_insert(state.after(wait)) <= state.now {
             return Err(StopReason::Diverged {
                 index,
                 agreed: None,
@@ -191,15 +205,20 @@ impl DivergenceCheck {
             return NEVER;
         }
         if self.ask_at <= state.now {
-            let first = self.outvoted.map_or(self.started_at.next(), |it| it.index);
-            for peer in &self.unanswered {
-                state.send(*peer, PeerMessage::Restarted(first));
-                self.send_checksums(*peer, first, state);
-            }
+            self.announce(state);
             self.ask_at = state.after(state.election_timeout().saturating_mul(1 << self.questions));
             self.questions += 1;
         }
         self.ask_at
+    }
+
+    fn announce(&mut self, state: &mut State) {
+        self.has_announced = true;
+        let first = self.outvoted.map_or(self.started_at.next(), |it| it.index);
+        for peer in &self.unanswered {
+            state.send(*peer, PeerMessage::Restarted(first));
+            self.send_checksums(*peer, first, state);
+        }
     }
 
     fn remind(&mut self, state: &mut State) -> Duration {
@@ -236,6 +255,9 @@ impl DivergenceCheck {
             }
         }
         if !state.is_unchecked() {
+            if !self.has_announced {
+                self.announce(state);
+            }
             state.broadcast(PeerMessage::Checksum(own));
         }
         let findings = self.comparison.reached(own, state.node.configuration());
@@ -249,10 +271,16 @@ impl DivergenceCheck {
         told: ChecksumPoint,
         state: &mut State,
     ) -> Result<(), StopReason> {
+        let is_disputed =
+            self.outvoted_peers().any(|(id, at)| id == peer && covers(told.index, at));
         let Heard { findings, answer } =
             self.comparison.hear(peer, told, state.node.configuration());
         if let Some(own) = answer.filter(|_| !state.is_unchecked()) {
             state.send(peer, PeerMessage::Checksum(own));
+            // The member may have forgotten the checksum that the reminders name, and may reach no other voter.
+            if is_disputed && self.outvoted_peers().any(|(id, _)| id == peer) {
+                state.send(peer, PeerMessage::Outvoted(own));
+            }
         }
         self.report(findings, state)
     }
@@ -287,7 +315,8 @@ impl DivergenceCheck {
         let is_stored = index <= self.started_at;
         let outvoted = outvoted_by(majority, own.map(|own| own.checksum), state);
         if own.map_or(is_stored, |own| own != majority) {
-            return Err(self.stop(outvoted, None, state));
+            let agreed = self.comparison.agreed.filter(|agreed| *agreed < index);
+            return Err(self.stop(outvoted, agreed, state));
         }
         if index <= self.comparison.last.max(state.applied) {
             self.send_checksums(peer, index, state);
@@ -348,3 +377,6 @@ fn outvoted_by(majority: ChecksumPoint, own: Option<u32>, state: &State) -> Outv
     let is_committed = index <= state.node.commit();
     Outvoted { index, own, majority: checksum, last: state.node.last(), is_committed }
 }
+
+#[cfg(test)]
+mod tests;

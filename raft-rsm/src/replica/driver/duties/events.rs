@@ -130,7 +130,10 @@ impl Duties {
             | PeerMessage::ResponsesAnswer(_)
                 if !is_member => {}
             PeerMessage::Restarted(first) => {
-                self.divergence(state).peer_restarted(from, first, state)
+                self.divergence(state).peer_restarted(from, first, state);
+                if let Some(recording) = &mut self.recording {
+                    recording.peer_restarted(from, state);
+                }
             }
             PeerMessage::Compared => self.divergence(state).peer_compared(from),
             PeerMessage::Outvoted(majority) if self.compares_at(majority.index, state) => {

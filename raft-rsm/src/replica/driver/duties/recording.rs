@@ -45,6 +45,8 @@ pub(super) struct Recording {
     applied_at_last_step: LogIndex,
     /// A voter that differs while this node accepts a change.
     tolerated: Option<Divergence>,
+    /// The members that have restarted while this node ran, and had not differed before.
+    restarted: Vec<NodeId>,
     /// Whether another step may have work.
     is_active: bool,
     step_at: Option<Duration>,
@@ -73,6 +75,7 @@ impl Recording {
             latest: None,
             applied_at_last_step: LogIndex::ZERO,
             tolerated: None,
+            restarted: Vec::new(),
             is_active: false,
             step_at: None,
             is_unsaved: false,
@@ -141,7 +144,7 @@ impl Recording {
     }
 
     fn differs(&mut self, peer: NodeId, index: LogIndex, state: &State) {
-        if self.tolerates(index) && self.baseline.differing.is_empty() {
+        if self.tolerates(index) {
             self.tolerated = Some(Divergence { peer, index });
         } else if let Some(latest) = self.baseline.differing.get_mut(&peer) {
             *latest = index.max(*latest);
@@ -153,6 +156,26 @@ impl Recording {
             );
             self.baseline.differing.insert(peer, index);
             self.save_soon();
+        }
+    }
+
+    pub(super) fn peer_restarted(&mut self, peer: NodeId, state: &State) {
+        if !self.baseline.differing.contains_key(&peer) {
+            self.restarted.retain(|id| *id != peer && state.is_member(*id));
+            self.restarted.push(peer);
+        }
+    }
+
+    /// If `peer` has differed only since a restart, its program has probably changed. The confirmations then stay
+    /// valid, so that this node refuses the same program. Any other member may be the last one with the previous
+    /// program, or the majority may have agreed by chance. This node must then be able to start with other responses.
+    fn peer_outvoted(&mut self, peer: NodeId, index: LogIndex, state: &State) {
+        if self.restarted.contains(&peer) {
+            if self.baseline.differing.remove(&peer).is_some() {
+                self.save_soon();
+            }
+        } else if state.node.configuration().is_voter(peer) {
+            self.differs(peer, index, state);
         }
     }
 
@@ -174,7 +197,7 @@ impl Recording {
         if self.is_active && may_ask(state) {
             self.step_at.get_or_insert(state.after(STEP_EACH));
         }
-        self.update(divergence, state);
+        self.update(snapshot, divergence, state);
         if self.wants_save(state) && self.save_at <= state.now {
             self.save(snapshot, state);
         }
@@ -195,7 +218,7 @@ impl Recording {
         }
     }
 
-    fn update(&mut self, divergence: Option<&DivergenceCheck>, state: &State) {
+    fn update(&mut self, snapshot: LogIndex, divergence: Option<&DivergenceCheck>, state: &State) {
         // A leader may have replaced the end of the log.
         self.last_at_start = self.last_at_start.min(state.node.last().index);
         let has_read_log = state.applied >= self.last_at_start && !state.is_unchecked();
@@ -207,10 +230,9 @@ impl Recording {
         if std::mem::replace(&mut self.baseline.outvoted, outvoted) != outvoted {
             self.save_soon();
         }
-        // The majority has shown that the responses are repeatable, and that this member is at fault.
-        for peer in divergence.into_iter().flat_map(DivergenceCheck::outvoted_peers) {
-            if self.baseline.differing.remove(&peer).is_some() {
-                self.save_soon();
+        for (peer, index) in divergence.into_iter().flat_map(DivergenceCheck::outvoted_peers) {
+            if next_reset(index) > snapshot {
+                self.peer_outvoted(peer, index, state);
             }
         }
         if let Some(accepted) = &mut self.baseline.accepted {
@@ -247,7 +269,7 @@ impl Recording {
         if let Some((id, checksum)) = self.latest.take() {
             self.record(id, checksum);
         }
-        self.update(divergence, state);
+        self.update(snapshot, divergence, state);
         if state.is_outvoted {
             let date = UNIX_EPOCH + state.date.latest().unwrap_or_default();
             let remedy = Acceptance::new(None, date).remedy(self.baseline.accepted);
@@ -269,3 +291,6 @@ fn other_voters(state: &State) -> Vec<NodeId> {
     members.retain(|id| state.node.configuration().is_voter(*id));
     members
 }
+
+#[cfg(test)]
+mod tests;

@@ -24,7 +24,7 @@ pub(super) struct Comparison {
     /// The checksums of the other members, at the indexes of `own` and at later ones.
     heard: BTreeMap<NodeId, BTreeMap<LogIndex, u32>>,
     /// The latest index at which this node agreed with a majority.
-    agreed: Option<LogIndex>,
+    pub(super) agreed: Option<LogIndex>,
     /// The members that differ from this node, each with the first index at which it differed.
     differing: BTreeMap<NodeId, LogIndex>,
     /// The members that a majority has outvoted, with the majority's checksum. Their checksums do not count.

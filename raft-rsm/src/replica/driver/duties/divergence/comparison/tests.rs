@@ -286,3 +286,51 @@ fn comparison_bounds_its_memory() {
     one.hears(3, 1001, 9);
     assert_eq!(one.reaches(1001, 1), [differs(3, 1001)]);
 }
+
+impl One {
+    /// Nodes 1 to 3 have outvoted nodes 4 and 5 at index 10.
+    fn with_two_outvoted() -> One {
+        let mut one = One::of(voters(5));
+        one.reaches(10, 7);
+        for (peer, checksum) in [(4, 8), (5, 8), (2, 7), (3, 7)] {
+            assert_eq!(one.outvoted(), [0; 0]);
+            one.hears(peer, 10, checksum);
+        }
+        assert_eq!(one.outvoted(), [4, 5]);
+        one
+    }
+
+    fn outvoted(&self) -> Vec<u64> {
+        self.comparison.outvoted().map(|(peer, _)| peer.0).collect()
+    }
+}
+
+#[test]
+fn outvoted_members_do_not_count_for_a_majority() {
+    let mut one = One::with_two_outvoted();
+    for peer in 3..=5 {
+        one.hears(peer, 20, 8);
+    }
+    assert_eq!(one.reaches(20, 7), [Finding::Differs { peer: NodeId(3), index: LogIndex(20) }]);
+}
+
+#[test]
+fn outvoted_member_returns_only_by_a_covering_checksum() {
+    let mut one = One::with_two_outvoted();
+    for count in 0..100 {
+        one.reaches(ANEW_EACH_ENTRIES + count, 1);
+    }
+    one.hears(4, ANEW_EACH_ENTRIES + 99, 1);
+    assert_eq!(one.outvoted(), [4, 5]);
+    one.hears(4, ANEW_EACH_ENTRIES, 1);
+    assert_eq!(one.outvoted(), [5]);
+    one.hears(5, 10, 7);
+    assert_eq!((one.outvoted(), one.found()), (vec![], None));
+}
+
+#[test]
+fn removed_member_is_no_longer_outvoted() {
+    let mut one = One::with_two_outvoted();
+    one.comparison.follow(&voters(4));
+    assert_eq!(one.outvoted(), [4]);
+}

@@ -1,0 +1,6 @@
+//! Nodes that restart with another program.
+
+mod ledger;
+mod outvoted;
+mod replays;
+mod site;
