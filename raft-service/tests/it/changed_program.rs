@@ -5,10 +5,13 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
+use raft_rsm::host::GroupId;
 use raft_rsm::{Client, Cluster, ConnectOptions, NodeId, block_on};
+use raft_service::Service;
 use test_support::{Process, TIME_LIMIT, eventually};
 
-use crate::processes::{Counter, Query, STRICT, Site};
+use crate::hosts::Hosts;
+use crate::processes::{Counter, LINE, Query, STRICT, Site, exit_after};
 
 const REFUSAL: &str = "gives other responses";
 
@@ -201,4 +204,44 @@ fn restore_removes_a_baseline_that_was_left_behind() {
         &mut site.raftctl(&format!("restore --from copy --data emptied --members {list} --json")),
     );
     assert!(!left.exists());
+}
+
+#[test]
+fn outvoted_replica_fails_the_check_of_hosts() {
+    let hosts = Hosts::new(3);
+    let site = &hosts.site;
+    let start = |id, is_strict: bool| {
+        let mut command = site.program("changed_program::host_main", &format!("host --id {id}"));
+        command.env("RAFT_CONFIG", "hosts.toml").env("RAFT_CLUSTER_ID", "00000000000000aa");
+        let host =
+            site.start(&format!("host{id}"), command.envs(is_strict.then_some((STRICT, "1"))));
+        site.wait_for(&format!("host{id}.out"), "ready");
+        host
+    };
+    let check = || site.run(&mut hosts.own("hosts --check"), "");
+    let _others = [1, 2].map(|id| start(id, false));
+    let mut third = start(3, true);
+    hosts.json("group create 1 --machine counter --on 1,2,3");
+    let session = hosts.client().group::<Counter>(GroupId(1)).session();
+    for _ in 0..8 {
+        block_on(session.propose(&-1)).unwrap();
+    }
+    for is_strict in [true, false] {
+        site.wait_for("host3.log", "has diverged from the majority");
+        let (code, stdout, _) = check();
+        assert_eq!(code, 1, "{stdout}");
+        drop(third);
+        third = start(3, is_strict);
+    }
+    eventually("a check that passes", || (check().0 == 0).then_some(()));
+}
+
+#[test]
+#[ignore = "other tests run it as a process"]
+fn host_main() {
+    let Ok(line) = std::env::var(LINE) else { return };
+    let service = Service::host(|host| {
+        host.machine(|_| Counter(0)).options(|_, options| options.divergence_check_entries = 4)
+    });
+    exit_after(service, &line);
 }

@@ -113,7 +113,7 @@ impl Hosts {
         eventually(text, || self.json(line).to_string().contains(text).then_some(()));
     }
 
-    fn client(&self) -> HostClient {
+    pub(crate) fn client(&self) -> HostClient {
         let options = ConnectOptions::new(self.list.parse::<Cluster>().unwrap());
         options.deadline(TIME_LIMIT).connect_hosts()
     }

@@ -25,7 +25,7 @@ pub(crate) const STRICT: &str = "SERVICE_IS_STRICT";
 /// The output of the test runner, which precedes that of the service.
 const RUNNER_OUTPUT: &str = "\nrunning 1 test\n";
 
-pub(crate) struct Counter(i64);
+pub(crate) struct Counter(pub(crate) i64);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Query {
@@ -37,6 +37,10 @@ impl StateMachine for Counter {
     type Response = i64;
     type Query = Query;
     type Answer = i64;
+
+    fn service_name() -> Option<&'static str> {
+        Some("counter")
+    }
 
     fn apply(&mut self, _: &Context, add: i64) -> i64 {
         if add >= 0 || std::env::var_os(STRICT).is_none() {
