@@ -35,6 +35,7 @@ pub(crate) use self::liveness::{SLOW_CATCH_UP, SLOW_LINK_BYTES_PER_SECOND_MIN};
 pub use self::log_matching::LogMatching;
 use self::read_rounds::ReadRounds;
 pub(crate) use self::read_rounds::round_number;
+pub(crate) use self::state_machine_safety::SUSPECTED_CHANGE;
 pub use self::state_machine_safety::StateMachineSafety;
 pub use self::stored::{Log, State, Stored, Writing};
 pub use self::view::{Committed, NodeView, View};

@@ -172,6 +172,8 @@ struct Node {
     lives: u64,
     rot: Rot,
     versions: Versions,
+    /// If set, the node runs this program instead of the cluster's.
+    program: Option<Arc<dyn Program>>,
     life: Option<Life>,
 }
 
@@ -219,6 +221,7 @@ impl AnyCluster {
                 lives: 0,
                 rot: Rot::default(),
                 versions: Versions::default(),
+                program: None,
                 life: None,
             };
             (id, node)
@@ -262,6 +265,11 @@ impl AnyCluster {
 
     pub(crate) fn program(&self) -> &Arc<dyn Program> {
         &self.shared.program
+    }
+
+    /// Gives a node its own program, whose state machine must have the type of the cluster's.
+    pub(crate) fn set_program(&self, id: NodeId, program: Arc<dyn Program>) {
+        self.nodes().entry(id).and_modify(|node| node.program = Some(program));
     }
 
     pub(crate) fn network(&self) -> &Network {
@@ -356,8 +364,7 @@ impl AnyCluster {
         let random = shared.random.fork(&format!("node {id} life {}", node.lives));
         let work_time = work_time(&shared.executor, node, random.fork("work"));
         let in_force = shared.in_force.load(Ordering::Relaxed);
-        let is_faulty = shared.databases.get().is_some_and(|it| it.commit)
-            && random.fork("migration").chance(0.3);
+        let is_faulty = self.has_database_commits() && random.fork("migration").chance(0.3);
         node.install(&mut random.fork("program"), in_force, shared.program.version(), is_faulty);
         let runtime: Arc<dyn Runtime> = Arc::new(ProcessRuntime::new(
             shared.executor.clone(),
@@ -379,6 +386,7 @@ impl AnyCluster {
             id,
             setup: node.setup.clone(),
             has_data: node.has_data,
+            program: Arc::clone(node.program.as_ref().unwrap_or(&shared.program)),
             configuration: match (node.setup.is_spare, node.lost) {
                 (true, _) | (_, Some(Lost::Noticed)) => Configuration::default(),
                 (false, Some(Lost::Unnoticed(_)) | None) => members,

@@ -32,6 +32,11 @@ pub(crate) fn is_version_too_old(message: &str, offered: u32) -> bool {
     message.contains(&format!("this node offers only version {offered}"))
 }
 
+/// Returns whether `message` reports that a node has refused its program as changed.
+pub(crate) fn is_refused_program(message: &str) -> bool {
+    message.contains("RAFT_ACCEPT_CHANGE")
+}
+
 /// Returns whether `refusal` says that the node's database cannot be backed up. One such refusal is excluded:
 /// the one for a node that has not started since a recovery.
 pub(crate) fn is_database_unfit_for_backup(refusal: &StorageError) -> bool {

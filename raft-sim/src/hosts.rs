@@ -16,6 +16,7 @@
 //! | `story/departure.rs` | checks that a planned departure leaves no command in doubt |
 //! | `story/operations.rs`, `story/space.rs` | check that the procedures of the manual do what they promise |
 //! | `story/mishaps.rs` | the same with second operators, used ids, returning machines and hidden damage |
+//! | `story/rollout.rs` | checks that a replica with a changed machine stays out |
 //! | `ballast.rs` | the machine of the many further groups |
 //! | `shrink.rs` | looks for a smaller run that fails in the same way |
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
@@ -308,7 +309,9 @@ impl World {
     fn options(&self, id: NodeId, is_old: bool) -> HostOptions {
         let addresses = lock(&self.directory).addresses.clone();
         let list = Vec::from_iter(addresses.iter().map(|(id, address)| format!("{id}={address}")));
-        let Setup { snapshot_log_bytes: log_bytes, batch_delay_max, .. } = self.setup;
+        let Setup {
+            snapshot_log_bytes: log_bytes, batch_delay_max, divergence_check_entries, ..
+        } = self.setup;
         let verifies = lock(&self.verifying).contains(&id);
         let options =
             HostOptions::new(self.cluster_of(id), &list.join(",").parse().unwrap(), id, "/");
@@ -326,6 +329,7 @@ impl World {
                 options.version_max = if is_old { 1 } else { u32::MAX };
                 options.verify_start = verifies;
                 options.batch_delay_max = batch_delay_max;
+                options.divergence_check_entries = divergence_check_entries;
             })
     }
 

@@ -83,6 +83,7 @@ pub mod checkers;
 pub mod cli;
 pub mod cluster;
 pub mod disk;
+mod edited;
 pub mod event;
 pub mod executor;
 mod expected_errors;

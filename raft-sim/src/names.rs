@@ -54,7 +54,7 @@ impl WorkKind {
         match name {
             "apply" => WorkKind::Apply,
             "query" => WorkKind::Query,
-            "load" | "open snapshot" | "open storage" | "remove segments" | "read"
+            "baseline" | "load" | "open snapshot" | "open storage" | "remove segments" | "read"
             | "read snapshot" | "receive snapshot" | "snapshot" | "spare segment" | "write" => {
                 WorkKind::Disk
             }

@@ -249,7 +249,11 @@ impl Nemesis {
     }
 
     /// Waits until `found` returns a value. Returns `None` at the time `until`.
-    async fn when<T>(&self, until: Duration, found: impl Fn() -> Option<T>) -> Option<T> {
+    pub(crate) async fn when<T>(
+        &self,
+        until: Duration,
+        found: impl Fn() -> Option<T>,
+    ) -> Option<T> {
         while self.cluster.now() < until {
             if let Some(found) = found() {
                 return Some(found);

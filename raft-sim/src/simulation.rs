@@ -7,12 +7,14 @@
 //! - `limits.rs`: the limits within which the nodes must stay.
 //! - `read_bursts.rs`: reads in quick succession.
 //! - `restores.rs`: backups, and the clusters that are restored from them.
+//! - `rollout.rs`: a cluster whose nodes restart with a changed state machine.
 
 mod drive;
 mod fencing;
 mod limits;
 mod read_bursts;
 mod restores;
+mod rollout;
 mod story;
 
 use std::collections::BTreeMap;
@@ -28,6 +30,7 @@ use raft_rsm::StateMachine;
 use self::fencing::Fencing;
 use self::limits::budgets;
 use self::restores::Restores;
+use self::rollout::Rollout;
 use self::story::{PlannedWork, story};
 use crate::checkers::linearizability::{Undecided, Verdict};
 use crate::checkers::stale::StaleReads;
@@ -285,7 +288,7 @@ impl Settings {
         // A run has restores only if all checkers are on. Otherwise the run could continue after an unnoticed
         // violation, and its data would be no valid reference for a restored cluster.
         let restores = (checkers::NAMES.iter().all(|name| is_watching(name)))
-            .then(|| Restores::begin(&run, plan, &self.bounds.faults, trace))
+            .then(|| Restores::begin(&run, plan, &self.bounds.faults, trace.clone()))
             .flatten();
         let workload = prepare(run.cluster.clone());
         let nemesis = run.nemesis(plan);
@@ -392,6 +395,14 @@ impl Settings {
         }
         let mut counts = workload.counts();
         counts.extend(subscribers.counts());
+        // A rollout tests only the library, so it would waste the time of a user's run.
+        let may_roll_out = run.cluster.program().is_built_in()
+            && self.bounds.draws_settings
+            && checkers::NAMES.iter().all(|name| is_watching(name))
+            && !run.recorder.is_violated();
+        if may_roll_out && let Some(rollout) = Rollout::draw(plan.seed, &self.bounds.faults) {
+            counts.extend(rollout.carry_out(&run, plan, &self.bounds.faults, trace));
+        }
         counts.append(&mut shared.counts.lock().unwrap_or_else(PoisonError::into_inner));
         run.end(plan, undecided, counts)
     }

@@ -13,7 +13,10 @@ use raft_rsm::raft_core::{LogIndex, NodeId, Term};
 
 use super::{Checker, View};
 use crate::event::{Digest, Event};
-use crate::expected_errors::is_database_failure;
+use crate::expected_errors::{is_database_failure, is_refused_program};
+
+/// An [`Event::Fault`] of this kind means that a status has `outvoted` or `replay_differs_at`.
+pub(crate) const SUSPECTED_CHANGE: &str = "suspected change";
 
 /// Compares the entries that the nodes apply, across restarts.
 #[derive(Debug, Default)]
@@ -103,6 +106,10 @@ impl Checker for StateMachineSafety {
             Event::Stopped { node, reason: reason @ StopReason::Diverged { .. }, .. } => {
                 Err(format!("node {node} has stopped: {reason}"))
             }
+            Event::Fault { kind: SUSPECTED_CHANGE, what } => Err(what.clone()),
+            Event::NotStarted { node, reason } if is_refused_program(reason) => {
+                Err(format!("node {node} refuses an unchanged program: {reason}"))
+            }
             // An injected fault of the disk has made the state machine's database fail, so this stop is
             // expected.
             Event::Stopped { reason: StopReason::Machine { problem }, .. }
@@ -185,6 +192,15 @@ mod tests {
         let reason = StopReason::Diverged { index, agreed, own: 1, majority: 2 };
         let stopped = Event::Stopped { node: node(1), reason, was_asked: false };
         assert_caught(check(&[stopped]), "diverged from the majority between index 10 and 20");
+    }
+
+    #[test]
+    fn state_machine_safety_reports_suspected_or_refused_program() {
+        let suspected = Event::Fault { kind: SUSPECTED_CHANGE, what: "outvoted".to_owned() };
+        assert_caught(check(&[suspected]), "outvoted");
+        let refused =
+            Event::NotStarted { node: node(1), reason: "RAFT_ACCEPT_CHANGE=1".to_owned() };
+        assert_caught(check(&[refused]), "refuses an unchanged program");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use raft_rsm::Status;
 use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Role, Term};
 
 use super::{AnyCluster, AnyReplica};
+use crate::checkers::SUSPECTED_CHANGE;
 use crate::event::Event;
 use crate::executor::ProcessId;
 use crate::observed::real_refusal;
@@ -19,6 +20,7 @@ pub(crate) struct Seen {
     last: EntryId,
     log_bytes: u64,
     transferring: Option<NodeId>,
+    suspects_change: bool,
 }
 
 impl Seen {
@@ -30,6 +32,7 @@ impl Seen {
             last: status.last,
             log_bytes: status.log_bytes,
             transferring: status.transferring,
+            suspects_change: !status.outvoted.is_empty() || status.replay_differs_at.is_some(),
         }
     }
 
@@ -40,6 +43,14 @@ impl Seen {
         let now = Seen::of(status);
         if before == now {
             return;
+        }
+        if now.suspects_change && !before.suspects_change {
+            let Status { outvoted, replay_differs_at, .. } = status;
+            let what = format!(
+                "node {node} reports the outvoted nodes {outvoted:?}, and a replay that differs at {replay_differs_at:?}"
+            );
+            emit(Event::Fault { kind: SUSPECTED_CHANGE, what });
+            emit(Event::FaultEnded { kind: SUSPECTED_CHANGE });
         }
         if before.role != now.role {
             let old = before.role.map(|(role, term, _)| (role, term));

@@ -72,6 +72,10 @@ impl AnyCluster {
         self.shared.databases.get().is_some_and(|databases| !databases.commit)
     }
 
+    pub(crate) fn has_database_commits(&self) -> bool {
+        self.shared.databases.get().is_some_and(|databases| databases.commit)
+    }
+
     fn databases(&self, machine: &mut impl StateMachine) -> Option<Databases> {
         let drawn = self.shared.databases.get().copied();
         let commit = machine.database().is_some();

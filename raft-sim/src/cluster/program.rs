@@ -1,5 +1,6 @@
 //! The [`Program`] of the nodes creates everything whose type depends on the state machine.
 
+use std::any::TypeId;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -12,12 +13,16 @@ use super::start::{DATA, Launch, Opener};
 use super::{AnyClient, AnyCluster, Cluster, Ready};
 use crate::disk::Disk;
 use crate::model::machine::{AnyMachine, create};
+use crate::registers::Registers;
 use crate::workload::Factory;
 
 /// A [`Factory`] without the type of its state machine.
 pub(crate) trait Program: Send + Sync {
     /// Returns the newest version of the state machine.
     fn version(&self) -> u32;
+
+    /// Returns whether the state machine is the simulator's own, and not a user's.
+    fn is_built_in(&self) -> bool;
 
     /// Returns whether `bytes` can be decoded as a query.
     fn is_query(&self, bytes: &[u8]) -> bool;
@@ -53,6 +58,10 @@ pub(crate) trait Program: Send + Sync {
 impl<M: StateMachine> Program for Factory<M> {
     fn version(&self) -> u32 {
         M::version()
+    }
+
+    fn is_built_in(&self) -> bool {
+        TypeId::of::<M>() == TypeId::of::<Registers>()
     }
 
     fn is_query(&self, bytes: &[u8]) -> bool {

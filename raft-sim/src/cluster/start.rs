@@ -18,7 +18,7 @@ use raft_rsm::{
 
 use super::automatic::create_empty_directory;
 use super::own_storage::own_start;
-use super::{AnyCluster, AnyReplica, NodeSetup, Ready};
+use super::{AnyCluster, AnyReplica, NodeSetup, Program, Ready};
 use crate::disk::Disk;
 use crate::executor::ProcessId;
 use crate::observed::{ObservedMachine, ObservedStorage, Observer};
@@ -37,6 +37,7 @@ pub(super) struct Start {
     pub(super) id: NodeId,
     pub(super) setup: NodeSetup,
     pub(super) has_data: bool,
+    pub(super) program: Arc<dyn Program>,
     /// The configuration that a new data directory gets.
     pub(super) configuration: Configuration,
     /// The incarnation that a new data directory gets. `None`: a random one.
@@ -84,8 +85,9 @@ impl Start {
             node.has_data = true;
             node.incarnation = Some(identity.incarnation);
         }
+        let program = Arc::clone(&self.program);
         let launch = Launch { start: self, identity, observer, storage, opened, automatic, others };
-        shared.program.launch(cluster, launch).await
+        program.launch(cluster, launch).await
     }
 
     /// Opens the data directory, or creates it at the first start.

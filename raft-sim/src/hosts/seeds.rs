@@ -37,6 +37,7 @@ pub struct Setup {
     /// a run with few groups reach these limits.
     pub turns_max: usize,
     pub batch_delay_max: Duration,
+    pub(crate) divergence_check_entries: u64,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
     /// The size of the *crowd*: additional groups that get no commands.
@@ -65,6 +66,7 @@ impl Setup {
             tail_bytes_max: 1 << 29,
             turns_max: 256,
             batch_delay_max: Duration::from_millis(2),
+            divergence_check_entries: 1024,
             busy_for: Duration::ZERO,
             crowd: 0,
             heals: true,
@@ -92,6 +94,7 @@ impl Setup {
                 1..20 => 12,
                 _ => 0,
             },
+            divergence_check_entries: *random.choose(&[2, 8, 8, 1024]),
             ..Setup::plain(hosts)
         }
     }

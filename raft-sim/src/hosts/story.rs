@@ -4,6 +4,7 @@
 mod departure;
 mod mishaps;
 mod operations;
+mod rollout;
 mod space;
 
 use std::path::PathBuf;
@@ -55,7 +56,7 @@ pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
     })
 }
 
-/// Registers both state machines on a host. The size of the snapshots and the use of a database are drawn for
+/// Registers the state machines on a host. The size of the snapshots and the use of a database are drawn for
 /// each group, so all replicas of a group get the same choice.
 fn add_machine(
     options: HostOptions,
@@ -65,6 +66,8 @@ fn add_machine(
 ) -> HostOptions {
     let probe = world.probe(host);
     let random = world.random("machines");
+    let installation = world.watch.installation(host);
+    let options = options.machine(move |_| installation.machine());
     options.machine(|_| Ballast::default()).machine(move |group| {
         let trap = probe.trap();
         let mut random = random.fork(&group.to_string());
@@ -143,6 +146,7 @@ impl Story<'_> {
         }
         world.settle(&self.crowd(), &[]).await;
         self.use_drained_hosts(GroupId(5)).await;
+        self.rollout(&groups).await;
         self.departure(&groups).await;
         world.heal();
         self.procedure(&groups).await;

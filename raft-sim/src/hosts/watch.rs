@@ -20,10 +20,12 @@ use raft_rsm::{Incarnation, NodeId, Status, StopReason, Storage};
 use super::{BEATS, Counts, Setup, lock};
 use crate::Timeline;
 use crate::checkers::{
-    Checker, Durability, ElectionSafety, LeaderAppendOnly, LeaderCompleteness, LogMatching, View,
+    Checker, Durability, ElectionSafety, LeaderAppendOnly, LeaderCompleteness, LogMatching,
+    SUSPECTED_CHANGE, View,
 };
 use crate::cluster::changes::Seen;
 use crate::disk::Disk;
+use crate::edited::Installation;
 use crate::event::{Crash, Digest, Event, Listener, ParcelId};
 use crate::executor::Executor;
 use crate::expected_errors::{
@@ -32,6 +34,9 @@ use crate::expected_errors::{
 use crate::network::describe;
 use crate::observed::{ObservedStorage, Observer, real_refusal};
 use crate::recorder::Violation;
+
+/// The only group whose machine can change: see `story/rollout.rs`.
+pub(super) const EDITED: GroupId = GroupId(900_000);
 
 /// Calls its argument with the current status of one replica.
 type ReadStatus = dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync;
@@ -57,6 +62,8 @@ pub(super) struct Watch {
     /// The hosts on which a replica has stopped because its database found the disk full during `restore`.
     /// The manual allows this stop, and the operator restarts these hosts.
     pub(super) stopped_restores: Mutex<BTreeSet<NodeId>>,
+    /// The program of the group [`EDITED`] on each host.
+    installations: Mutex<BTreeMap<NodeId, Installation>>,
     pub(super) filter: Mutex<Option<Filter>>,
     pub(super) counts: Mutex<Counts>,
     pub(super) violation: Mutex<Option<String>>,
@@ -136,10 +143,15 @@ impl Watch {
             replicas: Mutex::default(),
             failing: Mutex::default(),
             stopped_restores: Mutex::default(),
+            installations: Mutex::default(),
             filter: Mutex::default(),
             counts: Mutex::default(),
             violation: Mutex::default(),
         }
+    }
+
+    pub(super) fn installation(&self, host: NodeId) -> Installation {
+        lock(&self.installations).entry(host).or_default().clone()
     }
 
     fn timeline_of(&self, id: GroupId) -> Option<&Timeline> {
@@ -276,6 +288,11 @@ impl Watch {
 
     fn report_changes(&self, id: GroupId, group: &mut Group, before: Seen, status: &Status) {
         before.changes(status, |event| {
+            if let Event::Fault { kind: SUSPECTED_CHANGE, what } = &event
+                && id != EDITED
+            {
+                self.violate(format!("group {id}: {what}"));
+            }
             if status.role == Role::Leader {
                 let latest = || status.configuration.clone();
                 group.configurations.get_or_insert_with(|| (latest(), latest())).1 = latest();
@@ -412,7 +429,14 @@ impl Probe for HostProbe {
         let lacks_room =
             is_database_full(&text) && watch.statuses(id).get(&node).is_some_and(restores);
         lock(&watch.stopped_restores).extend(lacks_room.then_some(node));
+        let is_outvoted = id == EDITED
+            && matches!(reason, StopReason::Diverged { .. })
+            && watch.installation(node).lock().is_wrong;
+        if is_outvoted {
+            watch.count("stops of outvoted replicas");
+        }
         let is_expected = was_asked
+            || is_outvoted
             || lacks_room
             || (is_of_disk && lock(&watch.failing).contains(&node))
             || is_version_too_old(&text, 1)

@@ -10,7 +10,8 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, Summary, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 53] = [
+const KINDS: [&str; 54] = [
+    "changed machine",
     "slow leader",
     "slow link",
     "catch-up on a slow link",
@@ -152,6 +153,9 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
         "unreadable images",
         "states from restorers",
         "databases from restorers",
+        "stops of outvoted nodes",
+        "refused replays",
+        "returns to the previous machine",
     ] {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(20), "{kind}: {happened:?}");

@@ -25,7 +25,7 @@ const TEXT: &str = "a command that no other group has";
 const SECOND: Duration = Duration::from_secs(1);
 
 impl Story<'_> {
-    fn shuffled_hosts(&self, random: &mut Random) -> Vec<NodeId> {
+    pub(super) fn shuffled_hosts(&self, random: &mut Random) -> Vec<NodeId> {
         let mut hosts = self.world.ids.clone();
         random.shuffle(&mut hosts);
         hosts

@@ -75,3 +75,19 @@ fn group_that_never_sleeps_is_found() {
         world.filter_packets(|group, packet| !matches!(packet, Packet::SnapshotResponse(it) if group == BEATS && it.transfer == PROMISE));
     });
 }
+
+#[test]
+fn outvoted_replica_that_comes_back_is_found() {
+    finds("the changed machine is not kept out", |world| {
+        // The members compare each index only once, and do not tell a restarted replica that it was outvoted.
+        let mut sent = std::collections::BTreeSet::new();
+        world.filter_packets(move |group, packet| {
+            let Packet::Checksum(it) = packet else { return true };
+            match it.index.0 >> 56 {
+                _ if group == BEATS => true,
+                0 => sent.insert((group, it.from, it.to, it.index)),
+                tag => !matches!(tag, 0xf0 | 0xf1),
+            }
+        });
+    });
+}

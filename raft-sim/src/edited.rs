@@ -1,0 +1,89 @@
+//! A state machine with a previous and a changed program, for the runs that test a careless upgrade.
+//!
+//! The two programs differ only in [`Command::Affected`], and a run proposes that command at one point. So a state
+//! is *wrong* exactly if the changed program has applied the command, and the state itself records that.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use raft_rsm::{Context, SnapshotView, StateMachine};
+use serde::{Deserialize, Serialize};
+
+#[derive(Copy, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Plain,
+    /// The changed program gives another response to this command.
+    Affected,
+}
+
+/// The program of one node, and what its machines have done. It outlasts the node's processes.
+#[derive(Default)]
+pub(crate) struct Conduct {
+    /// Whether the node's next start runs the changed program.
+    pub(crate) is_changed: bool,
+    /// Whether the node's latest state is wrong.
+    pub(crate) is_wrong: bool,
+    /// The number of queries that a wrong state has answered.
+    pub(crate) wrong_answers: u64,
+    /// The number of images of a wrong state, for snapshots and for databases.
+    pub(crate) wrong_images: u64,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Installation(Arc<Mutex<Conduct>>);
+
+impl Installation {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Conduct> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn machine(&self) -> Edited {
+        Edited { is_changed: self.lock().is_changed, is_wrong: false, installation: self.clone() }
+    }
+}
+
+pub(crate) struct Edited {
+    is_changed: bool,
+    is_wrong: bool,
+    installation: Installation,
+}
+
+impl StateMachine for Edited {
+    type Command = Command;
+    /// Only the affected command shows the change. The library must not rely on later responses.
+    type Response = bool;
+    type Query = ();
+    /// Whether the state is wrong.
+    type Answer = bool;
+
+    fn service_name() -> Option<&'static str> {
+        Some("edited")
+    }
+
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
+    fn apply(&mut self, _: &Context, command: Command) -> bool {
+        let differs = self.is_changed && command == Command::Affected;
+        self.is_wrong |= differs;
+        self.installation.lock().is_wrong = self.is_wrong;
+        differs
+    }
+
+    fn query(&self, (): ()) -> bool {
+        self.installation.lock().wrong_answers += u64::from(self.is_wrong);
+        self.is_wrong
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        self.installation.lock().wrong_images += u64::from(self.is_wrong);
+        raft_rsm::checked_snapshot_of(&self.is_wrong)
+    }
+
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.is_wrong, image)?;
+        self.installation.lock().is_wrong = self.is_wrong;
+        Ok(())
+    }
+}

@@ -1,0 +1,372 @@
+//! Restarts nodes with a changed state machine, under a supervisor, and later with the previous one.
+//!
+//! A changed machine breaks the assumptions of most checkers, and the simulator cannot change a user's machine. So a
+//! *rollout* is a separate run with the machine [`Edited`]. It takes its settings and faults from the seed's plan.
+//!
+//! - `checker.rs`: what a node with a wrong state must not do.
+
+mod checker;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{join, join3, select};
+use raft_rsm::{Client, ClientOptions, Consistency, NodeId, Status};
+
+use self::checker::{CHANGED_MACHINES, Guard, Phase};
+use super::story::catch_up;
+use super::{Failure, OVERTIME_MAX, RECOVERED_WITHIN, Run};
+use crate::checkers::{
+    Checker, Durability, ElectionSafety, LEADER_WITHIN, LeaderAppendOnly, LeaderCompleteness,
+    LogMatching,
+};
+use crate::cluster::{AnyCluster, Cluster};
+use crate::edited::{Command, Edited, Installation};
+use crate::event::{Crash, Event};
+use crate::faults::{Fault, Faults, Planned};
+use crate::nemesis::Nemesis;
+use crate::plan::Plan;
+use crate::random::Random;
+use crate::recorder::{Recorder, TraceTo};
+use crate::report::Report;
+use crate::workload::Factory;
+
+/// The share of the runs that are followed by a rollout.
+const SHARE: f64 = 0.3;
+
+/// How long the faults last, both before and during the change.
+const FAULTS_LAST: Duration = Duration::from_secs(6);
+
+/// After this time without commands, each member has stored a confirmed checksum of the last command.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
+
+/// The time within which a cluster without faults must outvote a node, or take it back.
+const REACTS_WITHIN: Duration = Duration::from_secs(30);
+
+/// The pause between two commands, two queries of a node, and two checks of the supervisor.
+const PAUSE: Duration = Duration::from_millis(150);
+
+const BASELINE: &str = "/data/.baseline";
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Kind {
+    /// One node gets the change before the affected command, so the others outvote it.
+    Outvoted,
+    /// One node gets the change after the affected command, so its replay differs.
+    ReplayOfOne,
+    ReplayOfAll,
+}
+
+pub(super) struct Rollout {
+    kind: Kind,
+    random: Random,
+    /// Is called for each changed node before the supervisor starts it, so that a test can disable a protection.
+    plant: fn(&AnyCluster, NodeId),
+}
+
+impl Rollout {
+    pub(super) fn draw(seed: u64, faults: &Faults) -> Option<Rollout> {
+        let mut random = Random::new(seed).fork("rollout");
+        let kind =
+            *random.choose(&[Kind::Outvoted, Kind::Outvoted, Kind::ReplayOfOne, Kind::ReplayOfAll]);
+        (faults.kills && random.chance(SHARE)).then_some(Rollout { kind, random, plant: |_, _| () })
+    }
+
+    /// Runs the rollout after `first` has ended. Reports a violation to `first`, or returns the counts.
+    pub(super) fn carry_out(
+        self,
+        first: &Run,
+        plan: &Plan,
+        faults: &Faults,
+        trace: Option<TraceTo>,
+    ) -> BTreeMap<String, u64> {
+        let guard = Guard::default();
+        match self.run(plan, faults, &guard, trace) {
+            Ok(report) => emit(&first.cluster, format!("digest {}", report.digest)),
+            Err(Failure::Violated(found)) => {
+                let problem = format!("the rollout after the run: {}", found.violation.problem);
+                first.violate(&found.violation.checker, problem);
+            }
+            Err(Failure::Plan(error)) => first.violate(CHANGED_MACHINES, error.to_string()),
+        }
+        guard.counts()
+    }
+
+    fn run(
+        mut self,
+        first: &Plan,
+        faults: &Faults,
+        guard: &Guard,
+        trace: Option<TraceTo>,
+    ) -> Result<Report, Failure> {
+        let earlier = self.some_faults(first);
+        let later = self.some_faults(first);
+        let seed = self.random.next();
+        let plan = Plan { seed, duration: FAULTS_LAST, faults: earlier, ..first.clone() };
+        let checkers: Vec<Box<dyn Checker>> = vec![
+            Box::new(ElectionSafety::default()),
+            Box::new(LeaderAppendOnly::default()),
+            Box::new(LogMatching::default()),
+            Box::new(LeaderCompleteness),
+            Box::new(Durability::default()),
+            Box::new(guard.clone()),
+        ];
+        let trace = trace
+            .map(|trace| -> TraceTo { Arc::new(move |line| trace(&format!("rollout: {line}"))) });
+        let run = Run::new(&plan, checkers, program(Installation::default()), trace, None);
+        let cluster = run.cluster.clone();
+        for id in cluster.ids() {
+            cluster.set_program(id, program(guard.installation(id)));
+        }
+        cluster.draw_databases();
+        cluster.draw_own_storages();
+        cluster.draw_priorities();
+        let nemesis = run.nemesis(&plan);
+        if faults.bit_rot {
+            cluster.begin_rot();
+        }
+        if faults.old_copies {
+            nemesis.restore_old_copies(self.random.fork("old copies"), FAULTS_LAST);
+        }
+        let client = Cluster::of(cluster.clone()).client(0, ClientOptions::default());
+        let story = Story { rollout: self, cluster, nemesis, client, guard: guard.clone() };
+        let story = story.run(plan.faults.clone(), later, Arc::clone(&run.recorder));
+        run.drive(story.boxed(), OVERTIME_MAX, &|| "a command gets no answer".to_owned());
+        run.end(&plan, None, BTreeMap::new())
+    }
+
+    /// Returns the faults of a random period of `plan`.
+    fn some_faults(&mut self, plan: &Plan) -> Vec<Planned> {
+        let from =
+            self.random.duration(&(Duration::ZERO..plan.duration.saturating_sub(FAULTS_LAST)));
+        let moved = |planned: &Planned| {
+            let at = planned.at.checked_sub(from)?;
+            let lasts = planned.lasts.min(FAULTS_LAST.checked_sub(at)?);
+            Some(Planned { at, lasts, ..planned.clone() })
+        };
+        plan.faults.iter().filter_map(moved).collect()
+    }
+}
+
+struct Story {
+    rollout: Rollout,
+    cluster: AnyCluster,
+    nemesis: Nemesis,
+    client: Client<Edited>,
+    guard: Guard,
+}
+
+impl Story {
+    async fn run(mut self, earlier: Vec<Planned>, later: Vec<Planned>, recorder: Arc<Recorder>) {
+        let Story { cluster, nemesis, .. } = &self;
+        cluster.start_all();
+        join(nemesis.schedule(&earlier, FAULTS_LAST), self.work_until(FAULTS_LAST)).await;
+        self.heal().await;
+        nemesis.recover(RECOVERED_WITHIN).await;
+        self.propose(Command::Plain).await;
+        catch_up(cluster).await;
+        if let Err(problem) = self.change_and_return(later).await {
+            recorder.violate(self.cluster.now(), CHANGED_MACHINES, problem);
+        }
+    }
+
+    async fn change_and_return(&mut self, mut faults: Vec<Planned>) -> Result<(), String> {
+        let configuration = self.until("no leader", || self.nemesis.committed()).await?;
+        let members = Vec::from_iter(configuration.members().iter().map(|it| it.id));
+        let one = *self.rollout.random.choose(&members);
+        let kind = match (configuration.voters().len(), self.rollout.kind) {
+            // No other voter confirms the checksums of a single voter, and two cannot outvote each other.
+            (1, _) => return Ok(()),
+            (2, Kind::Outvoted) => Kind::ReplayOfAll,
+            (_, kind) => kind,
+        };
+        let changed = match kind {
+            Kind::Outvoted => self.outvote(one, &members).await?,
+            Kind::ReplayOfOne => self.change_after_command(&[one]).await,
+            Kind::ReplayOfAll => self.change_after_command(&members).await,
+        };
+        if changed.is_empty() {
+            return Ok(());
+        }
+        emit(&self.cluster, format!("{kind:?}, {changed:?}"));
+        faults.retain_mut(|planned| fit_to_promise(&mut planned.fault, kind));
+        self.query_each_node();
+        let end = self.cluster.now() + FAULTS_LAST;
+        let faults = self.nemesis.schedule(&faults, end);
+        join3(faults, self.work_until(end), self.supervise(&changed, end)).await;
+        self.return_to_previous(&changed, &members).await
+    }
+
+    /// Stops the nodes, and returns those that get the changed program.
+    async fn change_after_command(&mut self, nodes: &[NodeId]) -> Vec<NodeId> {
+        let cluster = &self.cluster;
+        self.propose(Command::Affected).await;
+        for _ in 0..*self.rollout.random.choose(&[0, 0, 3, 20]) {
+            self.propose(Command::Plain).await;
+        }
+        catch_up(cluster).await;
+        cluster.sleep(CONFIRMED_WITHIN).await;
+        let mut changed = Vec::new();
+        let crash = *self.rollout.random.choose(&[Crash::Killed, Crash::Killed, Crash::PowerLost]);
+        for id in nodes.iter().copied() {
+            let baseline = || cluster.disk(id).read_file(Path::new(BASELINE));
+            let before = baseline();
+            cluster.crash(id, crash);
+            if baseline() == before {
+                self.guard.installation(id).lock().is_changed = true;
+                changed.push(id);
+            } else {
+                self.guard.count("baselines that a power loss has changed");
+                cluster.start(id);
+            }
+        }
+        self.guard.enter(Phase::Replay);
+        changed
+    }
+
+    /// Lets the changed program run on `id` until the node stops. Returns that node, unless it was spared.
+    async fn outvote(&self, id: NodeId, members: &[NodeId]) -> Result<Vec<NodeId>, String> {
+        let Story { cluster, guard, .. } = self;
+        let is_wrong = |id: NodeId| guard.installation(id).lock().is_wrong;
+        cluster.stop(id).await;
+        cluster.crash(id, Crash::Killed);
+        guard.installation(id).lock().is_changed = true;
+        guard.enter(Phase::Unnoticed);
+        cluster.start(id);
+        self.propose(Command::Plain).await;
+        catch_up(cluster).await;
+        self.propose(Command::Affected).await;
+        catch_up(cluster).await;
+        let end = cluster.now() + REACTS_WITHIN;
+        loop {
+            // Before the next comparison, a snapshot can replace the wrong state, or carry it to another node.
+            if !is_wrong(id) || members.iter().any(|other| *other != id && is_wrong(*other)) {
+                guard.count("wrong states that a snapshot has replaced or spread");
+                return Ok(Vec::new());
+            }
+            if cluster.life(id).is_none() {
+                break;
+            }
+            if cluster.now() > end {
+                return Err(format!("node {id} has diverged, and keeps running"));
+            }
+            self.work_until(cluster.now() + PAUSE).await;
+        }
+        let lists = |other: &&NodeId| cluster.status(**other).is_some_and(|it| it.outvoted == [id]);
+        self.until("no status lists the outvoted node", || members.iter().find(lists)).await?;
+        guard.enter(Phase::Outvoted { commits: cluster.has_database_commits() });
+        Ok(vec![id])
+    }
+
+    async fn supervise(&self, nodes: &[NodeId], end: Duration) {
+        let cluster = &self.cluster;
+        while cluster.now() < end {
+            for id in nodes.iter().copied().filter(|id| cluster.life(*id).is_none()) {
+                (self.rollout.plant)(cluster, id);
+                cluster.start(id);
+            }
+            cluster.sleep(PAUSE).await;
+        }
+    }
+
+    async fn return_to_previous(
+        &self,
+        changed: &[NodeId],
+        members: &[NodeId],
+    ) -> Result<(), String> {
+        let Story { cluster, guard, .. } = self;
+        for id in changed {
+            cluster.crash(*id, Crash::Killed);
+            guard.installation(*id).lock().is_changed = false;
+        }
+        self.heal().await;
+        // A node that has stored its wrong state before it was outvoted may need an empty disk.
+        let is_intact = |id: &NodeId| guard.installation(*id).lock().wrong_images == 0;
+        let commit = members.iter().filter_map(|id| Some(cluster.status(*id)?.commit)).max();
+        let is_back = |status: &Status| {
+            Some(status.applied) >= commit
+                && !status.outvoted.iter().any(is_intact)
+                && status.replay_differs_at.is_none()
+        };
+        for id in members.iter().copied().filter(is_intact) {
+            let problem = format!("with the previous program, node {id} lags or reports a change");
+            self.until(&problem, || cluster.status(id).filter(is_back)).await?;
+            let answer = self.client.query_at(id, &()).await;
+            if answer != Ok(false) {
+                return Err(format!("with the previous program, node {id} answers {answer:?}"));
+            }
+        }
+        self.propose(Command::Plain).await;
+        guard.count(match changed.iter().all(is_intact) {
+            true => "returns to the previous machine",
+            false => "outvoted nodes with a wrong state on disk",
+        });
+        Ok(())
+    }
+
+    /// Sends stale queries in each process, from the moment at which it has started.
+    fn query_each_node(&self) {
+        let executor = self.cluster.executor().clone();
+        Cluster::<Edited>::of(self.cluster.clone()).spawn_on_each_node(move |_, replica| {
+            let executor = executor.clone();
+            async move {
+                loop {
+                    let _ = replica.query_with((), Consistency::Stale).await;
+                    executor.sleep(PAUSE).await;
+                }
+            }
+        });
+    }
+
+    async fn heal(&self) {
+        self.nemesis.heal().await;
+        self.nemesis.shut_down_others(LEADER_WITHIN).await;
+    }
+
+    async fn work_until(&self, end: Duration) {
+        while self.cluster.now() < end {
+            let proposed = self.client.propose(&Command::Plain).boxed();
+            select(proposed, self.cluster.sleep(4 * PAUSE)).await;
+            self.cluster.sleep(PAUSE).await;
+        }
+    }
+
+    async fn propose(&self, command: Command) {
+        while self.client.propose(&command).await.is_err() {
+            self.cluster.sleep(PAUSE).await;
+        }
+    }
+
+    async fn until<T>(&self, problem: &str, found: impl Fn() -> Option<T>) -> Result<T, String> {
+        let found = self.nemesis.when(self.cluster.now() + REACTS_WITHIN, found).await;
+        found.ok_or_else(|| problem.to_owned())
+    }
+}
+
+/// Returns whether `fault` may happen while the changed program runs. A node that loses its baseline, or cannot read
+/// it, makes no check. The checksums in that file are not synced, so a power loss becomes a kill for a replay.
+fn fit_to_promise(fault: &mut Fault, kind: Kind) -> bool {
+    if let Fault::Crash { crash, .. } | Fault::CrashAll { crash, .. } = fault
+        && kind != Kind::Outvoted
+    {
+        *crash = Crash::Killed;
+    }
+    // After a change of members, the cluster might need the outvoted node for its majority.
+    !matches!(fault, Fault::WipedDisk { .. } | Fault::FailingDisk { .. } | Fault::Membership { .. })
+}
+
+fn program(installation: Installation) -> Arc<Factory<Edited>> {
+    Arc::new(Arc::new(move || installation.machine()))
+}
+
+fn emit(cluster: &AnyCluster, what: String) {
+    let kind = "changed machine";
+    cluster.emit(Event::Fault { kind, what });
+    cluster.emit(Event::FaultEnded { kind });
+}
+
+#[cfg(test)]
+mod tests;

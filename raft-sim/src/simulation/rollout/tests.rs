@@ -1,0 +1,56 @@
+use super::*;
+use crate::plan::Bounds;
+
+type Plant = fn(&AnyCluster, NodeId);
+
+fn run(seed: u64, kind: Kind, plant: Plant) -> Result<BTreeMap<String, u64>, String> {
+    let bounds = Bounds { nodes: Some(3), ..Bounds::default() };
+    let plan = Plan::draw(seed, &bounds).unwrap();
+    let guard = Guard::default();
+    let rollout = Rollout { kind, random: Random::new(seed), plant };
+    let result = rollout.run(&plan, &bounds.faults, &guard, None);
+    result.map(|_| guard.counts()).map_err(|failure| format!("seed {seed}, rollout {failure}"))
+}
+
+/// Runs seeds until the changed program has been stopped repeatedly, and the previous one has returned.
+fn assert_stops_and_returns(kind: Kind, stops: &str) {
+    let mut all = (0..50).map(|seed| run(seed, kind, |_, _| ()).unwrap());
+    assert!(all.any(|counts| {
+        counts.get(stops) > Some(&1) && counts.contains_key("returns to the previous machine")
+    }));
+}
+
+fn assert_caught(kind: Kind, plant: Plant) {
+    let problem = (0..50).find_map(|seed| run(seed, kind, plant).err()).unwrap();
+    assert!(problem.contains("with the state of a changed machine"), "{problem}");
+}
+
+fn switch_checks_off(cluster: &AnyCluster, id: NodeId) {
+    cluster.set_up(id, |setup| setup.options.divergence_check_entries = 0);
+}
+
+fn lose_baseline(cluster: &AnyCluster, id: NodeId) {
+    let _ = cluster.disk(id).mount().remove(Path::new(BASELINE));
+}
+
+#[test]
+fn outvoted_node_stays_out_until_previous_machine_returns() {
+    assert_stops_and_returns(Kind::Outvoted, "stops of outvoted nodes");
+}
+
+#[test]
+fn changed_replay_is_refused_on_one_node_and_on_all() {
+    assert_stops_and_returns(Kind::ReplayOfOne, "refused replays");
+    assert_stops_and_returns(Kind::ReplayOfAll, "refused replays");
+}
+
+#[test]
+fn checker_reports_outvoted_node_that_comes_back() {
+    assert_caught(Kind::Outvoted, switch_checks_off);
+    assert_caught(Kind::Outvoted, lose_baseline);
+}
+
+#[test]
+fn checker_reports_changed_replay_without_a_baseline() {
+    assert_caught(Kind::ReplayOfAll, lose_baseline);
+}
