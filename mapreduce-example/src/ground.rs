@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::{Addresses, Client, Cluster, ConnectOptions, Runtime};
+use raft_rsm::{Addresses, Client, Cluster, Runtime};
 use raft_service::tls::client_options;
 
 use crate::coordinator::limits::LEASE;
@@ -26,7 +26,9 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns an error if the caller is not on a tokio runtime.
 pub fn clerk(cluster: &Cluster, deadline: Duration) -> Result<Clerk, Failure> {
     let runtime = tokio::runtime::Handle::try_current().map_err(Failure::environment)?;
-    Ok(Clerk::new(options(cluster.into(), deadline, deadline / 2).tokio(runtime).connect()))
+    Ok(Clerk::new(
+        client_options(Addresses::from(cluster)).deadline(deadline).tokio(runtime).connect(),
+    ))
 }
 
 /// Creates a client for a worker, on threads of its own. Computation in the worker therefore does
@@ -42,15 +44,12 @@ pub(crate) fn worker_client_of(
 ) -> (Arc<dyn Runtime>, Client<Coordinator>) {
     let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
     // By default a call ends with the task lease, so that a leader that hangs does not hold the worker longer.
-    let client =
-        options(list, timeout, LEASE.max(timeout / 6)).runtime(Arc::clone(&runtime)).connect();
+    let client = client_options(list)
+        .deadline(timeout)
+        .options(|options| options.call_timeout_max = Some(LEASE.max(timeout / 6)))
+        .runtime(Arc::clone(&runtime))
+        .connect();
     (runtime, client)
-}
-
-/// Returns the options of a client whose time limit for one call follows the speed of the cluster.
-fn options(list: Addresses, deadline: Duration, call_timeout_max: Duration) -> ConnectOptions {
-    let options = client_options(list).deadline(deadline);
-    options.options(|options| options.call_timeout_max = Some(call_timeout_max))
 }
 
 /// Runs blocking `work`, such as reading data, on a new thread, and returns its result.

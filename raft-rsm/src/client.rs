@@ -10,6 +10,8 @@
 //! | `route.rs` | the order of the calls, and the pauses between rounds |
 //! | `call.rs` | one call to one node, and whether it is safe to repeat |
 //! | `call_timeout.rs` | extends the time limit of a call on a slow cluster |
+//! | `throttle.rs` | limits how many operations call a busy cluster at once |
+//! | `queue.rs` | the order of the operations that wait inside the client |
 //! | `leader_cache.rs` | the last known leader and members, remembered between operations |
 //! | `choice.rs` | the choice of one cluster, if the nodes belong to several |
 //! | `session.rs` | [`Session`], which applies each command exactly once |
@@ -22,12 +24,14 @@ mod call;
 mod call_timeout;
 mod choice;
 mod leader_cache;
+mod queue;
 mod route;
 mod router;
 mod search;
 mod service;
 mod session;
 mod subscribe;
+mod throttle;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +48,7 @@ use self::leader_cache::RequiredNode;
 pub(crate) use self::route::jitter;
 use self::router::{AfterMaybe, Plan, Router};
 pub use self::session::Session;
+use self::throttle::Class;
 use crate::codec::protocol::{self, Kind};
 use crate::codec::refusal::Symptom;
 use crate::consistency::Consistency;
@@ -62,19 +67,26 @@ use crate::{Runtime, StateMachine};
 pub struct ClientOptions {
     /// The longest time that an operation takes, with all its retries. Default: 10 s.
     pub deadline: Duration,
-    /// The longest time that the client waits for the answer to one call. Default: 1 s.
+    /// How long the client waits for the answer to one call. Default: 1 s, which the client extends while the
+    /// cluster is slow. Any other value is a fixed limit, unless you also set `call_timeout_max`.
     ///
     /// After that time, [`Client::propose`] fails with [`ClientError::Maybe`]. For operations that
-    /// are safe to repeat, the client calls the next node. The value should be longer than the
+    /// are safe to repeat, the client calls the next node. A fixed limit should be longer than the
     /// slowest write of a healthy cluster. Otherwise commands that succeed late are reported as
     /// [`ClientError::Maybe`].
     pub call_timeout: Duration,
     /// Lets the client extend `call_timeout` up to this time while the cluster is slow. Default: `None`.
     ///
-    /// The limit doubles after each call that times out, and is at least four times as long as the latest
-    /// answer took. Fast answers bring it back to `call_timeout`. So the same options suit a local cluster,
-    /// where the client should soon leave a node that hangs, and a distant one. A client of hosts extends only
-    /// its calls to groups.
+    /// If `call_timeout` has its default, `None` means half of `deadline`, but at most 10 s. Otherwise it means
+    /// no extension. For a fixed limit of 1 s, set this option to 1 s.
+    ///
+    /// The limit is at least four times as long as the latest answer took. It also doubles after each call that
+    /// times out, but with `None` only from the third timeout in a row. Fast answers bring it back to
+    /// `call_timeout`, which takes 30 s if an answer has exceeded that time. So the same options suit a local
+    /// cluster, where the client should soon leave a node that hangs, and a distant one.
+    ///
+    /// With `None`, the client does not extend calls to one given node, such as [`Client::status`]. A client of
+    /// hosts extends only its calls to groups.
     pub call_timeout_max: Option<Duration>,
     /// The pause after the first round without success. Default: 10 ms. In one round, the client
     /// calls each known node once. Each further pause is twice as long, up to `backoff_max`. The
@@ -87,6 +99,15 @@ pub struct ClientOptions {
 }
 
 impl ClientOptions {
+    /// Returns the time up to which the client may extend `call_timeout`.
+    fn longest_call(&self) -> Duration {
+        /// By default, a node gives up on a request after this time.
+        const DEFAULT_MAX: Duration = Duration::from_secs(10);
+        let adapts = self.call_timeout == ClientOptions::default().call_timeout;
+        let default = adapts.then_some(DEFAULT_MAX.min(self.deadline / 2));
+        self.call_timeout_max.or(default).unwrap_or(self.call_timeout)
+    }
+
     /// Keeps the first pause between 1 ms and the longest pause. A pause of 0 would never grow, and an operation
     /// would then keep its thread busy until the deadline.
     pub(crate) fn with_valid_pauses(self) -> ClientOptions {
@@ -250,8 +271,8 @@ impl ClientError {
         matches!(self, ClientError::Unavailable { reason } if Symptom::TlsRefusal.is_in(reason))
     }
 
-    /// Returns whether the operation has failed because a node has reached its connection limit or its request
-    /// limit. Such a node is up.
+    /// Returns whether the operation has failed because a node is overloaded, or has reached its connection
+    /// limit or its request limit. Such a node is up.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         matches!(self, ClientError::Unavailable { reason } if Symptom::Busy.is_in(reason))
@@ -294,7 +315,7 @@ impl<M: StateMachine> Client<M> {
         // The command is encoded outside the future, so that the future does not borrow it. The
         // future is therefore `Send` for every type of command.
         let request = encode_for::<M>(Kind::Propose, (), command);
-        self.run(request, self.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp))
+        self.run(request, self.router.command_plan(AfterMaybe::GiveUp))
     }
 
     /// Applies `command` at least once. The client sends the command again until there is an
@@ -311,7 +332,7 @@ impl<M: StateMachine> Client<M> {
         command: &M::Command,
     ) -> impl Future<Output = Result<Answered<M::Response>, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::Propose, (), command);
-        let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain);
+        let plan = self.router.command_plan(AfterMaybe::SendAgain);
         async move {
             let Answered { response, resent } = self.router.execute(request?, plan).await?;
             Ok(Answered { response: decode(&response)?, resent })
@@ -338,7 +359,7 @@ impl<M: StateMachine> Client<M> {
         let request = check_name(name)
             .map_err(refused)
             .and_then(|()| encode_for::<M>(Kind::ProposeOnce, name, command));
-        self.run(request, self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain))
+        self.run(request, self.router.command_plan(AfterMaybe::SendAgain))
     }
 
     /// Returns a new session, which applies each command exactly once. The client sends nothing
@@ -380,7 +401,9 @@ impl<M: StateMachine> Client<M> {
             Consistency::Stale => RequiredNode::AnyNode,
             Consistency::Lease => RequiredNode::Leader,
         };
-        self.run(request, self.router.plan(required, AfterMaybe::SendAgain)).map_err(without_effect)
+        let mut plan = self.router.plan(required, AfterMaybe::SendAgain);
+        plan.class = Some(Class::Query(required));
+        self.run(request, plan).map_err(without_effect)
     }
 
     /// Runs a linearizable query that waits at the node until [`StateMachine::is_ready`] returns
@@ -415,7 +438,7 @@ impl<M: StateMachine> Client<M> {
         query: &M::Query,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::Query(Consistency::Stale), (), query);
-        async move { self.router.ask_node(node, request?, self.router.call_timeout()).await }
+        async move { self.router.ask_node(node, request?, self.router.single_call_timeout()).await }
     }
 
     /// Returns the status of one node, with its view of the cluster. The client calls the node once
@@ -424,7 +447,7 @@ impl<M: StateMachine> Client<M> {
     /// # Errors
     /// The node did not answer, or the client cannot read the answer.
     pub async fn status(&self, node: NodeId) -> Result<Status, ClientError> {
-        let timeout = self.router.call_timeout();
+        let timeout = self.router.single_call_timeout();
         self.router.ask_node(node, protocol::encode_status_request(), timeout).await
     }
 
@@ -438,7 +461,7 @@ impl<M: StateMachine> Client<M> {
     /// `node` did not answer, or cannot tell. For example, it runs a release up to 0.1.4, or has no connector
     /// with [`Connector::identify`]. The call always fails for a group on a host.
     pub async fn reaches(&self, node: NodeId, member: &Member) -> Result<bool, ClientError> {
-        let timeout = self.router.call_timeout().saturating_add(protocol::REACH_WAIT);
+        let timeout = self.router.single_call_timeout().saturating_add(protocol::REACH_WAIT);
         self.router.ask_node(node, encode(Kind::Reach, member)?, timeout).await
     }
 
@@ -476,7 +499,7 @@ impl<M: StateMachine> Client<M> {
             return change;
         };
         if member.incarnation.is_none() && !member.address.is_empty() {
-            let patience = patience.min(self.router.call_timeout());
+            let patience = patience.min(self.router.single_call_timeout());
             let found = identify(&*self.router.connector, &member.address, patience).await;
             let found = found.ok().filter(|identity| identity.node == member.id);
             member.incarnation = found.map(|identity| identity.incarnation);

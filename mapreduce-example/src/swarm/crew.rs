@@ -119,9 +119,7 @@ impl Crew {
             Arc::new(ProcessRuntime::new(executor.clone(), process, clock, random, work_time));
         let connector =
             self.cluster.network().connector_to(FIRST_SITE + number, &self.cluster.ids());
-        let mut options = ClientOptions::default();
-        options.call_timeout_max = Some(options.deadline / 2);
-        let client = Client::new(connector, Arc::clone(&runtime), options);
+        let client = Client::new(connector, Arc::clone(&runtime), ClientOptions::default());
         let luck = if self.broken == Some(number) { fails(&self.luck) } else { self.luck.clone() };
         let toy = Toy::new(executor.clone(), process, number, self.store.clone(), luck);
         let options =

@@ -22,6 +22,13 @@ use crate::transport::{CallError, Connector};
 use crate::versions::FIRST;
 use crate::{Quoted, StateMachine};
 
+const OVERLOADED: &str = "it is overloaded, or not ready yet";
+
+/// Returns why an operation has failed that has only waited behind other operations of its client.
+pub(super) fn cluster_is_busy() -> String {
+    format!("the cluster {IS_BUSY}: {OVERLOADED}")
+}
+
 /// The result of one call to one node.
 pub(super) enum Outcome {
     Answered(Bytes),
@@ -168,10 +175,9 @@ fn failed(node: NodeId, failure: Failure) -> Outcome {
     match failure {
         Failure::NotLeader { leader: Some(leader) } => Outcome::Elsewhere(leader),
         Failure::NotLeader { leader: None } => retry(Obstacle::NoLeader, "knows no leader"),
-        Failure::Busy => Outcome::Retry(
-            Obstacle::Busy,
-            format!("node {node} {IS_BUSY}: it is overloaded, or not ready yet"),
-        ),
+        Failure::Busy => {
+            Outcome::Retry(Obstacle::Busy, format!("node {node} {IS_BUSY}: {OVERLOADED}"))
+        }
         Failure::TooLarge { len, max } => Outcome::Fatal(ClientError::TooLarge { len, max }),
         Failure::Superseded => retry(Obstacle::NoLeader, "lost leadership"),
         Failure::Stopped => retry(Obstacle::NoLeader, "has stopped"),

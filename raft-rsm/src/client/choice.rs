@@ -113,7 +113,7 @@ impl Router {
     /// Asks the listed nodes once for their ids and for the members.
     pub(super) fn discover(&self) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
-            let timeout = self.call_timeout();
+            let timeout = self.single_call_timeout();
             // The client waits for the answer of each plain address, because `before_call` alone could miss a
             // node. The round in `before_call` ends once a majority has answered, and the list of members does
             // not include a node that is still waiting to be added to the cluster.
@@ -268,7 +268,8 @@ impl Router {
         let left = ends_at.saturating_sub(began_at);
         let ask = |(place, address): (usize, String)| async move {
             let answer = identify(&*self.connector, &address, timeout.min(left)).await;
-            self.extension.record(self.runtime.now().saturating_sub(began_at), answer.is_ok());
+            let now = self.runtime.now();
+            self.extension.record(None, now, now.saturating_sub(began_at), answer.is_ok());
             (place, answer)
         };
         let mut answers: FuturesUnordered<_> = tally.addresses().enumerate().map(ask).collect();

@@ -9,13 +9,14 @@ use futures::future::BoxFuture;
 use raft_core::NodeId;
 use serde::de::DeserializeOwned;
 
-use super::call::{Outcome, answer_of};
+use super::call::{Obstacle, Outcome, answer_of};
 use super::call_timeout::Extension;
 use super::choice::Rounds;
 use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::jitter;
 use super::search::{Search, Step};
 use super::service::ServiceCalls;
+use super::throttle::{Class, Permit, Throttle, Throttles};
 use super::{Answered, ClientError, ClientOptions};
 use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
@@ -31,6 +32,10 @@ const SILENT_PART: u32 = 4;
 
 /// An operation waits for the list of members as long as it pauses at most, but at least for this time.
 const LEARN_WAIT_MIN: Duration = Duration::from_millis(100);
+
+/// An operation loses its place in the throttle's queue after this many pauses for `Busy`. The node may refuse
+/// only this request, for example because it needs a newer version, so it must not block the others.
+const BUSY_PAUSES_MAX: u32 = 3;
 
 /// The client's next step after a call that got no response, but may have taken effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -53,6 +58,8 @@ pub(super) struct Plan {
     /// The cluster in which the request's session was opened. The request must go to no other cluster,
     /// because the same session id may belong to another client there.
     pub(super) session_of: Option<ClusterId>,
+    /// Selects the operation's throttle. With `None`, the operation never waits behind other operations.
+    pub(super) class: Option<Class>,
 }
 
 /// An operation's first call, if it did not produce an answer.
@@ -68,6 +75,7 @@ pub(super) struct Router {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) options: ClientOptions,
     pub(super) extension: Extension,
+    pub(super) throttles: Throttles,
     pub(super) cache: Arc<Mutex<LeaderCache>>,
     pub(super) rounds: Rounds,
     /// Whether the connector got its addresses without ids, in which case it knows no nodes at first.
@@ -88,6 +96,7 @@ impl Router {
             connector,
             runtime,
             extension: Extension::new(&options),
+            throttles: Throttles::new(options.deadline),
             options: options.with_valid_pauses(),
             cache: Arc::default(),
             rounds: Rounds::default(),
@@ -98,7 +107,24 @@ impl Router {
     /// Returns a plan with the time limits of the options.
     pub(super) fn plan(&self, required: RequiredNode, after_maybe: AfterMaybe) -> Plan {
         let ClientOptions { deadline, call_timeout, .. } = self.options;
-        Plan { required, after_maybe, deadline, call_timeout, session_of: None }
+        Plan { required, after_maybe, deadline, call_timeout, session_of: None, class: None }
+    }
+
+    pub(super) fn command_plan(&self, after_maybe: AfterMaybe) -> Plan {
+        Plan { class: Some(Class::Command), ..self.plan(RequiredNode::Leader, after_maybe) }
+    }
+
+    /// Returns the operation's throttle, if it currently limits the calls.
+    fn active_throttle(&self, plan: &Plan) -> Option<&Throttle> {
+        Some(self.throttles.of(plan.class?)).filter(|throttle| throttle.is_on())
+    }
+
+    /// Returns the time limit of an operation that calls a node only once.
+    pub(super) fn single_call_timeout(&self) -> Duration {
+        match self.options.call_timeout_max {
+            Some(_) => self.call_timeout(),
+            None => self.options.call_timeout,
+        }
     }
 
     /// Returns the current time limit of a call.
@@ -139,7 +165,7 @@ impl Router {
         let began_at = self.runtime.now();
         let mut first_call = None;
         if let Some((node, cluster)) = self.remembered_node(&plan) {
-            match self.call(node, &request, &plan, began_at, plan.deadline).await {
+            match self.call(node, &request, &plan, began_at, plan.deadline, Duration::ZERO).await {
                 Outcome::Answered(response) => return Ok(Answered { response, resent: false }),
                 outcome @ (Outcome::Elsewhere(_)
                 | Outcome::Retry(..)
@@ -171,6 +197,9 @@ impl Router {
         if plan.deadline.is_zero() || plan.session_of.is_some_and(|of| Some(of) != cluster) {
             return None;
         }
+        if self.active_throttle(plan).is_some() {
+            return None;
+        }
         let nodes = self.connector.nodes();
         Some((lock(&self.cache).first(plan.required, &nodes)?, cluster))
     }
@@ -184,6 +213,7 @@ impl Router {
         plan: &Plan,
         now: Duration,
         left: Duration,
+        extension_min: Duration,
     ) -> Outcome {
         // Some calls, such as `query_when_ready`, may wait at the node, and have a longer timeout than usual.
         // That wait is no sign of a slow or hanging node.
@@ -192,25 +222,33 @@ impl Router {
         // another node. Otherwise a caller that gives up earlier than the client would call the
         // same hung node each time.
         let on_cancel = OnDrop(|| {
-            let silent_max = (self.call_timeout() / SILENT_PART).saturating_add(wait());
+            let silent_max = (self.single_call_timeout() / SILENT_PART).saturating_add(wait());
             if self.runtime.now() >= now.saturating_add(silent_max) {
                 let nodes = self.members();
                 lock(&self.cache).forget(node, &nodes);
             }
         });
-        let timeout = left.min(plan.call_timeout.saturating_add(self.extension.get()));
+        let extension = self.extension.get().max(extension_min);
+        let timeout = left.min(plan.call_timeout.saturating_add(extension));
         let outcome = self.calls.call(node, request, timeout).await;
         std::mem::forget(on_cancel);
-        let is_answered = matches!(outcome, Outcome::Answered(_));
-        if self.extension.is_possible() {
-            let took = self.runtime.now().saturating_sub(now);
-            self.extension.record(took.saturating_sub(wait()), is_answered);
-        }
-        match is_answered {
-            true => self.answered(plan.required, node),
-            false => self.failed(node, &outcome),
-        }
+        self.record(node, plan, now.saturating_add(wait()), &outcome);
         outcome
+    }
+
+    /// Records the outcome of a call. The node could have answered from `due_at` on.
+    fn record(&self, node: NodeId, plan: &Plan, due_at: Duration, outcome: &Outcome) {
+        let now = self.runtime.now();
+        let took = now.saturating_sub(due_at);
+        let is_answered = matches!(outcome, Outcome::Answered(_));
+        self.extension.record(Some(node), now, took, is_answered);
+        if !is_answered {
+            return self.failed(node, outcome);
+        }
+        self.answered(plan.required, node, now);
+        if let Some(throttle) = self.active_throttle(plan) {
+            throttle.served(now, took);
+        }
     }
 
     /// Records that `node` has not carried out a request.
@@ -271,6 +309,10 @@ impl Router {
         };
         // The remaining time when the latest call began.
         let mut left = ends_at.saturating_sub(self.runtime.now());
+        // The operation counts its own timeouts too, because fast answers to others reset the shared count.
+        let mut timeouts = u32::from(self.is_timeout(&plan, plan.deadline.saturating_sub(left)));
+        let mut busy_pauses = 0;
+        let mut permit = None;
         let mut step = first.map_or(Ok(Step::Call), |outcome| next(search, outcome))?;
         loop {
             let node = search.node();
@@ -278,6 +320,9 @@ impl Router {
                 Step::Done(response) => return Ok(response),
                 Step::Call => {
                     self.check_runtime()?;
+                    if permit.is_none() {
+                        permit = self.await_permit(search, ends_at, busy_pauses).await?;
+                    }
                     if self.runtime.now() < ends_at {
                         search.use_cluster(self.cluster(ends_at).await?)?;
                     }
@@ -288,7 +333,14 @@ impl Router {
                             if search.was_attempted() { None } else { self.start_over() };
                         return Err(search.time_out(disagreement));
                     }
-                    next(search, self.call(node, request, &plan, now, left).await)?
+                    let extension = self.extension.after(timeouts);
+                    let outcome =
+                        self.call(search.node(), request, &plan, now, left, extension).await;
+                    let took = self.runtime.now().saturating_sub(now);
+                    timeouts = timeouts.saturating_add(self.is_timeout(&plan, took).into());
+                    // The pause for a full table is long, and other commands may not need that table.
+                    permit.take_if(|_| matches!(outcome, Outcome::Retry(Obstacle::NoRoom, _)));
+                    next(search, outcome)?
                 }
                 Step::LearnAddress(leader) => {
                     self.learn_from(node, left).await;
@@ -296,22 +348,72 @@ impl Router {
                     search.learned(leader, has_address, self.members())?
                 }
                 Step::AwaitRoom => search.waited(self.await_room(node, &plan, left).await)?,
-                Step::Pause { length, to_ask, calls_all } => {
-                    let left = ends_at.saturating_sub(self.runtime.now());
-                    if let Some(to_ask) = to_ask {
-                        self.learn_from(to_ask, left).await;
+                Step::Pause { length, to_ask, calls_all, was_busy } => {
+                    let pause = self.pause(search, length, to_ask, calls_all, ends_at);
+                    match plan.class.filter(|_| was_busy).map(|class| self.throttles.of(class)) {
+                        None => pause.await,
+                        Some(throttle) => {
+                            if let Some(_only) = throttle.refused(permit.take(), self.runtime.now())
+                            {
+                                busy_pauses = BUSY_PAUSES_MAX.min(busy_pauses + 1);
+                                pause.await;
+                            }
+                        }
                     }
-                    // Another operation may have learned of new nodes, so the list is read again.
-                    search.use_nodes(if calls_all {
-                        self.connector.nodes()
-                    } else {
-                        self.members()
-                    });
-                    self.runtime.sleep(jitter(length, self.runtime.random()).min(left)).await;
                     Step::Call
                 }
             };
         }
+    }
+
+    fn is_timeout(&self, plan: &Plan, took: Duration) -> bool {
+        let wait = plan.call_timeout.saturating_sub(self.options.call_timeout);
+        self.extension.is_timeout(took.saturating_sub(wait))
+    }
+
+    /// Carries out a [`Step::Pause`].
+    async fn pause(
+        &self,
+        search: &mut Search,
+        length: Duration,
+        to_ask: Option<NodeId>,
+        calls_all: bool,
+        ends_at: Duration,
+    ) {
+        let left = ends_at.saturating_sub(self.runtime.now());
+        if let Some(to_ask) = to_ask {
+            self.learn_from(to_ask, left).await;
+        }
+        // Another operation may have learned of new nodes, so the list is read again.
+        search.use_nodes(if calls_all { self.connector.nodes() } else { self.members() });
+        self.runtime.sleep(jitter(length, self.runtime.random()).min(left)).await;
+    }
+
+    /// Waits until the operation's throttle lets it call. Returns `None` if the operation needs no permit.
+    async fn await_permit(
+        &self,
+        search: &mut Search,
+        ends_at: Duration,
+        busy_pauses: u32,
+    ) -> Result<Option<Permit<'_>>, ClientError> {
+        let plan = search.plan();
+        let Some(throttle) = self.active_throttle(&plan) else { return Ok(None) };
+        let remembered = || {
+            let nodes = self.connector.nodes();
+            lock(&self.cache).first(plan.required, &nodes)
+        };
+        let before = remembered();
+        let place = match busy_pauses < BUSY_PAUSES_MAX {
+            true => ends_at,
+            false => self.runtime.now().saturating_add(self.options.deadline),
+        };
+        let Some(permit) = throttle.enter(&*self.runtime, place, ends_at).await else {
+            return Err(search.throttled(lock(&self.cache).last_failure.clone()));
+        };
+        if let Some(node) = remembered().filter(|node| Some(*node) != before) {
+            search.resume_at(node);
+        }
+        Ok(Some(permit))
     }
 
     /// Waits until the connector has room for another request to `node`. `left` is the time until the
@@ -363,8 +465,7 @@ impl Router {
     }
 
     /// Records that `node` has carried out a request, so that the next operation starts there.
-    fn answered(&self, required: RequiredNode, node: NodeId) {
-        let now = self.runtime.now();
+    fn answered(&self, required: RequiredNode, node: NodeId, now: Duration) {
         let wants_to_learn = self.connector.wants_to_learn();
         let mut cache = lock(&self.cache);
         cache.remember(required, node);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::NodeId;
 
-use super::call::{Obstacle, Outcome};
+use super::call::{Obstacle, Outcome, cluster_is_busy};
 use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following};
 use super::router::{AfterMaybe, Plan};
@@ -40,6 +40,8 @@ pub(super) enum Step {
         to_ask: Option<NodeId>,
         /// Whether the round includes all known nodes, and not only the members.
         calls_all: bool,
+        /// Whether a node has answered `Busy` in the round that has ended.
+        was_busy: bool,
     },
     Done(Bytes),
 }
@@ -62,6 +64,10 @@ pub(super) struct Search {
     last: String,
     /// The latest reason why a running node has refused the connection.
     refusal: Option<String>,
+    /// The text of the latest `Busy`.
+    busy: Option<String>,
+    /// Whether a node has answered `Busy` in this round.
+    was_busy: bool,
     /// The time at which nodes began to deny secure connections, and the nodes that have done so since.
     denied: Option<(Duration, BTreeSet<NodeId>)>,
 }
@@ -86,6 +92,8 @@ impl Search {
             unreachable: BTreeSet::new(),
             last: "the deadline is too short".to_owned(),
             refusal: None,
+            busy: None,
+            was_busy: false,
             denied: None,
         }
     }
@@ -109,7 +117,12 @@ impl Search {
     ) -> Result<Answered<Bytes>, ClientError> {
         match (result, self.maybe) {
             (Ok(response), maybe) => Ok(Answered { response, resent: maybe.is_some() }),
-            (Err(_), Some(reason)) => Err(ClientError::Maybe { reason }),
+            (Err(_), Some(reason)) => Err(ClientError::Maybe {
+                reason: match self.busy {
+                    Some(busy) => format!("{busy}; another attempt: {reason}"),
+                    None => reason,
+                },
+            }),
             (Err(error), None) => Err(error),
         }
     }
@@ -217,6 +230,22 @@ impl Search {
         ClientError::Unavailable { reason: reasons.join("; ") }
     }
 
+    /// Returns the error of an operation that the throttle has not let through. `latest` is the client's latest
+    /// failure, which matters if the cluster has failed in another way during the wait.
+    pub(super) fn throttled(&mut self, latest: Option<String>) -> ClientError {
+        let busy = self.busy.get_or_insert_with(cluster_is_busy);
+        let reason = match latest.filter(|latest| *latest != *busy) {
+            Some(latest) => format!("{busy}; the client's latest call: {latest}"),
+            None => busy.clone(),
+        };
+        ClientError::Unavailable { reason }
+    }
+
+    /// Continues at `node`, because other operations have found it while this one waited.
+    pub(super) fn resume_at(&mut self, node: NodeId) {
+        self.node = node;
+    }
+
     fn retry(
         &mut self,
         obstacle: Obstacle,
@@ -257,6 +286,12 @@ impl Search {
             }
             Obstacle::Busy => {
                 self.route.attempted_by(node);
+                self.busy = Some(self.last.clone());
+                self.refusal = Some(self.last.clone());
+                self.was_busy = true;
+                if self.plan.required != RequiredNode::Leader {
+                    return self.move_on();
+                }
                 let pause = self.route.pause();
                 self.call_after(pause)
             }
@@ -290,7 +325,8 @@ impl Search {
         let Some(length) = pause else { return Ok(Step::Call) };
         self.unreachable.clear();
         let (to_ask, calls_all) = self.route.next_round();
-        Ok(Step::Pause { length, to_ask, calls_all })
+        let was_busy = std::mem::take(&mut self.was_busy);
+        Ok(Step::Pause { length, to_ask, calls_all, was_busy })
     }
 }
 

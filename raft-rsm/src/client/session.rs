@@ -7,17 +7,18 @@
 //! replicas would apply it again. So a command moves to a new session only after
 //! [`ClientError::SessionExpired`], which the router returns only if no copy can have taken effect.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::channel::oneshot;
 use futures::future::BoxFuture;
 
-use super::call::{decode, encode, refused, without_effect};
+use super::call::{cluster_is_busy, decode, encode, refused, without_effect};
 use super::leader_cache::RequiredNode;
+use super::queue::{Queue, Ticket, Verdict, margin};
 use super::router::{AfterMaybe, Plan, Router};
+use super::throttle::Class;
 use super::{Client, ClientError};
 use crate::codec::check::check_request;
 use crate::codec::protocol::{Kind, SessionCommand};
@@ -57,9 +58,8 @@ struct State {
     next: u64,
     /// The sequence numbers of the commands whose callers still wait for a response.
     in_flight: BTreeSet<u64>,
-    /// The commands that wait until fewer commands are in flight, the oldest first. Each command is
-    /// represented by the sender that wakes it.
-    waiting: VecDeque<oneshot::Sender<()>>,
+    /// The commands that wait until fewer commands are in flight.
+    waiting: Queue,
 }
 
 impl State {
@@ -84,15 +84,8 @@ impl State {
 
     fn wake(&mut self) {
         let mut room = self.room();
-        while room > 0
-            && let Some(next) = self.waiting.pop_front()
-        {
-            // `send` fails if the waiting command was dropped. The next waiting command is then woken in its
-            // place.
-            let is_woken = next.send(()).is_ok();
-            if is_woken {
-                room -= 1;
-            }
+        while room > 0 && self.waiting.wake_next() {
+            room -= 1;
         }
     }
 }
@@ -105,6 +98,7 @@ struct InFlight<'s> {
     id: SessionId,
     cluster: Option<ClusterId>,
     sequence: u64,
+    is_answered: bool,
 }
 
 impl Drop for InFlight<'_> {
@@ -114,21 +108,25 @@ impl Drop for InFlight<'_> {
             state.in_flight.remove(&self.sequence);
         }
         state.wake();
+        if self.is_answered && !state.waiting.is_empty() {
+            let router = &self.session.router;
+            state.waiting.served(router.runtime.now(), router.options.deadline);
+        }
     }
 }
 
 /// A command that waits until fewer commands are in flight.
 struct Waiting<'s> {
     state: &'s Mutex<State>,
-    turn: oneshot::Receiver<()>,
+    ticket: Ticket,
 }
 
 impl Drop for Waiting<'_> {
     /// If this command was woken and then dropped, wakes the next waiting command instead.
     fn drop(&mut self) {
-        self.turn.close();
-        if let Ok(Some(())) = self.turn.try_recv() {
-            lock(self.state).wake();
+        let mut state = lock(self.state);
+        if state.waiting.leave(&mut self.ticket) {
+            state.wake();
         }
     }
 }
@@ -197,9 +195,11 @@ impl Commands {
                 Some(id) => id,
                 None => self.open(ends_at).await?,
             };
-            let Some((in_flight, request)) = self.begin(id, ends_at).await? else { continue };
+            let Some((mut in_flight, request)) = self.begin(id, ends_at).await? else { continue };
             let request = command.to_request(request).map_err(refused)?;
-            let answer = self.execute(in_flight.cluster, request, ends_at).await;
+            let answer =
+                self.execute(in_flight.cluster, Some(Class::Command), request, ends_at).await;
+            in_flight.is_answered = answer.is_ok();
             drop(in_flight);
             match answer {
                 // No copy of the command was applied, so it can be sent in a new session.
@@ -216,7 +216,7 @@ impl Commands {
             let Some(id) = id else { return Ok(()) };
             let request = encode(Kind::CloseSession, &id)?;
             let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
-            match self.execute(cluster, request, ends_at).await {
+            match self.execute(cluster, None, request, ends_at).await {
                 Ok(_) | Err(ClientError::SessionExpired) => Ok(()),
                 Err(error) => Err(error),
             }
@@ -236,7 +236,8 @@ impl Commands {
             // `Maybe` means that the answer was lost. If the request has opened a session, that session does no
             // harm, and expires unused. So it is safe to open another session, and the error is reported as a
             // definite failure.
-            let answer = self.execute(None, request, ends_at).await.map_err(without_effect)?;
+            let answer =
+                self.execute(None, None, request, ends_at).await.map_err(without_effect)?;
             let id = decode(&answer)?;
             *lock(&self.state) = State { id: Some(id), cluster, ..State::default() };
             Ok(id)
@@ -251,7 +252,7 @@ impl Commands {
         ends_at: Duration,
     ) -> Result<Option<(InFlight<'_>, SessionRequest)>, ClientError> {
         loop {
-            let mut waiting = {
+            let waiting = {
                 let mut state = lock(&self.state);
                 if state.id != Some(id) {
                     return Ok(None);
@@ -260,19 +261,39 @@ impl Commands {
                     let sequence = state.begin_command();
                     let answered_below = state.answered_below();
                     let request = SessionRequest { session: id, sequence, answered_below };
-                    let in_flight =
-                        InFlight { session: self, id, cluster: state.cluster, sequence };
+                    let in_flight = InFlight {
+                        session: self,
+                        id,
+                        cluster: state.cluster,
+                        sequence,
+                        is_answered: false,
+                    };
                     return Ok(Some((in_flight, request)));
                 }
-                let (sender, turn) = oneshot::channel();
-                state.waiting.push_back(sender);
-                Waiting { state: &self.state, turn }
+                Waiting { state: &self.state, ticket: state.waiting.join(ends_at) }
             };
-            // An error of `turn` is ignored. It means that the session has ended, and the next
-            // iteration returns `None`.
-            let too_many = "the session has too many unanswered commands";
-            let _ = self.within(ends_at, &mut waiting.turn, too_many).await?;
+            self.await_turn(waiting, ends_at).await?;
         }
+    }
+
+    /// Waits until the session has room or has ended. Fails if too little time would remain for an answer.
+    async fn await_turn(
+        &self,
+        mut waiting: Waiting<'_>,
+        ends_at: Duration,
+    ) -> Result<(), ClientError> {
+        let Router { runtime, options, throttles, cache, .. } = &*self.router;
+        let wait = ends_at.saturating_sub(runtime.now()).saturating_sub(margin(options.deadline));
+        match within(&**runtime, wait, &mut waiting.ticket.verdict).await {
+            Some(Ok(Verdict::Go) | Err(_)) => return Ok(()),
+            Some(Ok(Verdict::Refused)) => {}
+            None => lock(&self.state).waiting.expired(runtime.now(), options.deadline),
+        }
+        let failure = lock(cache).last_failure.clone();
+        let failure = failure.filter(|_| !throttles.of(Class::Command).is_on());
+        let cause = failure.unwrap_or_else(cluster_is_busy);
+        let reason = format!("the session has too many unanswered commands; {cause}");
+        Err(ClientError::Unavailable { reason })
     }
 
     /// Forgets the session `id` and its commands in flight. Waiting commands wake up and continue in
@@ -287,12 +308,13 @@ impl Commands {
     async fn execute(
         &self,
         cluster: Option<ClusterId>,
+        class: Option<Class>,
         request: Bytes,
         ends_at: Duration,
     ) -> Result<Bytes, ClientError> {
         let deadline = ends_at.saturating_sub(self.router.runtime.now());
         let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain);
-        let plan = Plan { deadline, session_of: cluster, ..plan };
+        let plan = Plan { deadline, session_of: cluster, class, ..plan };
         Ok(self.router.execute(request, plan).await?.response)
     }
 

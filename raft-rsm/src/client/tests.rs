@@ -1,3 +1,4 @@
+mod overload;
 mod subscriptions;
 mod versions;
 

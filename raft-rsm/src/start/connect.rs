@@ -74,7 +74,8 @@ impl ConnectOptions {
         self
     }
 
-    /// Sets [`ClientOptions::call_timeout`], the longest wait for one node. Default: 1 s.
+    /// Sets [`ClientOptions::call_timeout`], the longest wait for one node. Default: 1 s, which the client
+    /// extends while the cluster is slow.
     /// If necessary, [`ConnectOptions::connect`] caps this timeout at the deadline, and raises
     /// [`TcpLimits::connect_timeout`] to at least this timeout.
     #[must_use]

@@ -9,6 +9,7 @@ fn search(after_maybe: AfterMaybe) -> Search {
         deadline,
         call_timeout,
         session_of: None,
+        class: None,
     };
     Search::new(plan, &options, NodeId(1), [1, 2, 3].map(NodeId).into(), None)
 }

@@ -1,3 +1,5 @@
+use std::collections::VecDeque;
+
 use async_trait::async_trait;
 use futures::FutureExt;
 use raft_core::{LogIndex, NodeId};
