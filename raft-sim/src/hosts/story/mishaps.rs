@@ -2,10 +2,11 @@
 //! success, and empties a host as soon as the manual allows it.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, select};
 use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
 
@@ -152,7 +153,8 @@ impl Story<'_> {
         world.settle(&all, &[]).await;
     }
 
-    /// Old data rots on a running host. A backup or the healing of another host then reads it. No process restarts.
+    /// Old data rots on a running host. A backup or the healing of another host then reads it. The repair needs no
+    /// restart of the process.
     pub(super) async fn rot_while_running(&self, groups: &[GroupId], random: &mut Random) {
         let world = self.world;
         let hosts = &self.shuffled_hosts(random)[..3];
@@ -174,7 +176,11 @@ impl Story<'_> {
         if random.chance(0.7) {
             world.wipe(hosts[1]);
             let ready = world.until(HEALS_WITHIN, || world.readiness(hosts[1]));
-            join(ready, self.append_to_all(groups, 0)).await;
+            let healed = join(ready, self.append_to_all(groups, 0));
+            // A repaired replica that still has `verify_start` waits for the wiped voter. All hosts were ready before
+            // the damage, so the operator may remove that option.
+            lock(&world.verified).clone_from(&lock(&world.verifying));
+            select(pin!(healed), pin!(world.end_needless_verifications())).await;
         }
         for id in extra {
             let group = self.client.group::<Ballast>(id);
