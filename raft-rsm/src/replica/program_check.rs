@@ -139,9 +139,13 @@ impl ProgramCheck {
     /// Raises the commit index, so that the node can finish its checks without a leader. The recorded entries were
     /// applied, so they are committed, but the stored commit index can lag behind them.
     pub(crate) fn raise_commit(&self, log: &mut Restored) {
-        let outvoted =
-            self.baseline.outvoted.filter(|it| it.is_committed && log.terms.contains(it.last));
-        let outvoted_at = outvoted.map_or(LogIndex::ZERO, |it| it.index.min(it.last.index));
+        let outvoted_at = self.baseline.outvoted.filter(|it| it.is_committed).and_then(|it| {
+            // The node may have stopped before it wrote the end of its log. An earlier entry of the same term
+            // also shows that the logs match (§5.3).
+            let written = it.last.index.min(log.terms.last().index);
+            (log.terms.term(written) == Some(it.last.term)).then_some(it.index.min(written))
+        });
+        let outvoted_at = outvoted_at.unwrap_or_default();
         log.hard_state.commit = log.hard_state.commit.max(self.last_confirmed()).max(outvoted_at);
     }
 }

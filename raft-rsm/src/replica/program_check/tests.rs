@@ -89,7 +89,7 @@ fn differing_voter_voids_the_confirmations() {
 #[test]
 fn commit_index_rises_only_over_entries_known_as_committed() {
     for (last, is_committed, commit) in
-        [(id(2, 18), true, 16), (id(2, 18), false, 5), (id(3, 18), true, 5)]
+        [(id(2, 18), true, 16), (id(2, 25), true, 16), (id(2, 18), false, 5), (id(3, 18), true, 5)]
     {
         let mut found = confirmed(&[id(1, 5)]);
         found.outvoted = found.outvoted.map(|it| Outvoted { last, is_committed, ..it });

@@ -151,10 +151,11 @@ impl DivergenceCheck {
         };
         let Outvoted { index, own, majority, .. } = outvoted;
         let agrees = match own {
-            Some(checksum) => {
-                let own = ChecksumPoint { index, checksum };
-                self.comparison.majority(own, state.node.configuration()) == Some(checksum)
-            }
+            // The members may have only a later checksum of the disputed entries.
+            Some(_) => self.comparison.own_from(index).any(|own| {
+                let majority = self.comparison.majority(own, state.node.configuration());
+                covers(own.index, index) && majority == Some(own.checksum)
+            }),
             // The node has applied the entries again, but its options give it no checksum at this index. Only the
             // next comparison can tell.
             None => index > self.started_at,

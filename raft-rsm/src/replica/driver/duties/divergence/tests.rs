@@ -92,6 +92,17 @@ fn outvoted_snapshot_returns_if_the_majority_has_changed() {
 }
 
 #[test]
+fn later_majority_readmits_a_node_only_up_to_the_next_reset() {
+    for (index, stays_out) in [(ANEW_EACH_ENTRIES, false), (ANEW_EACH_ENTRIES + 10, true)] {
+        let mut node = Restarted::outvoted_at(10, follower());
+        node.hears(2, index, WRONG).unwrap();
+        node.hears(3, index, WRONG).unwrap();
+        node.reaches(index, WRONG).unwrap();
+        assert_eq!(node.state.is_outvoted, stays_out);
+    }
+}
+
+#[test]
 fn only_a_leaders_snapshot_readmits_an_outvoted_node() {
     let mut node = Restarted::outvoted_at(10, follower());
     node.check.restored(LogIndex(10), &mut node.state);
