@@ -36,6 +36,10 @@ use crate::{Runtime, Storage, Transport};
 /// On a host, an applier gives its thread to the other replicas after this time.
 const APPLY_SLICE: Duration = Duration::from_millis(10);
 
+/// How long a diverged node keeps its transport, whose shutdown may drop queued packets. The other members learn
+/// only from the node's last checksum that it was outvoted.
+const LINGER: Duration = Duration::from_millis(200);
+
 /// The objects through which a driver performs I/O.
 pub(crate) struct Parts {
     pub(crate) storage: Arc<dyn Storage>,
@@ -368,11 +372,16 @@ impl Io {
     /// Waits at most `timeout` for the transport to shut down, and for the storage calls and all tasks to
     /// end. The node publishes `reason` when this `Io` is dropped.
     pub(super) async fn end(&mut self, reason: StopReason, skips_write: bool, timeout: Duration) {
-        let timeout = self.parts.runtime.sleep(timeout);
         if skips_write {
             self.write = MaybeDone::Gone;
         }
+        let has_diverged = matches!(reason, StopReason::Diverged { .. });
+        let linger = has_diverged.then(|| self.parts.runtime.sleep(LINGER.min(timeout / 2)));
+        let timeout = self.parts.runtime.sleep(timeout);
         let ended = async {
+            if let Some(linger) = linger {
+                linger.await;
+            }
             self.parts.transport.shutdown().await;
             // No caller waits for these results.
             if let MaybeDone::Future(write) = &mut self.write {
