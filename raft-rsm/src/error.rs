@@ -521,6 +521,7 @@ fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) 
          {majority:08x}): its state machine is not deterministic, its program differs, or its memory or disk is \
          damaged; it stays out until its state agrees again; if its program has changed, and the \
          new one has written no snapshot or database, start the previous program; otherwise move its data directory \
-         away and keep it, because it may have the only right state; then let the node join again with an empty disk"
+         away and keep it, because it may have the only right state; then let the node join again with an empty disk; on a \
+         host, keep the directory, and `place` only this group elsewhere"
     )
 }

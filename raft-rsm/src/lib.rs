@@ -256,8 +256,8 @@ pub mod node {
     pub use crate::start::serve::serve;
     #[doc(inline)]
     pub use crate::status::{
-        CatchUp, Divergence, FollowerStatus, Impairment, MigrationTrial, Refused, Remembered,
-        SnapshotRefusal, Status, TableStatus, TlsStatus,
+        CatchUp, Divergence, FollowerStatus, Impairment, MigrationTrial, Overload, Refused,
+        Remembered, SnapshotRefusal, Status, TableStatus, TlsStatus,
     };
 }
 

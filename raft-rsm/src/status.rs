@@ -153,6 +153,20 @@ pub struct Status {
     /// The node keeps running, because other voters had not confirmed the first run. Releases up to 0.1.4 send `None`.
     #[serde(default, with = "crate::Since::<7>")]
     pub replay_differs_at: Option<LogIndex>,
+    /// Set while the node refuses requests because its state machine cannot keep up, and for five seconds after the
+    /// last refusal. Releases up to 0.1.4 send `None`.
+    #[serde(default, with = "crate::Since::<7>")]
+    pub overload: Option<Box<Overload>>,
+}
+
+/// The measured capacity of an overloaded node: see [`Status::overload`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Overload {
+    /// The mean time that the state machine needs for a command, if the node has refused commands.
+    pub command_time: Option<Duration>,
+    /// The same for queries. If a database answers them on several threads, the time is divided among those.
+    pub query_time: Option<Duration>,
 }
 
 /// A leader runs the migrations of a new version on its own data, and undoes them, before it puts that version
@@ -395,6 +409,7 @@ pub struct Refused {
     /// Snapshots that this node offered as the leader, and that a follower refused because the
     /// image exceeds the follower's limit.
     pub snapshots_by_peers: u64,
-    /// Proposals, queries and administrative requests that the node answered with `Busy` because a queue was full.
+    /// Proposals, queries and administrative requests that the node answered with `Busy`, because a queue was full or
+    /// the state machine could not keep up.
     pub requests: u64,
 }

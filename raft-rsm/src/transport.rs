@@ -274,6 +274,11 @@ pub(crate) trait Recipient: Send + 'static {
         false
     }
 
+    /// Returns a number that only the requests of the same connection share, while any of them is unanswered.
+    fn connection(&self) -> Option<usize> {
+        None
+    }
+
     /// On a host, each group may use only a share of a connection's in-flight requests. This method charges the
     /// request to the share of `group`. Returns `false` if that share is used up.
     fn take_share(&mut self, _group: GroupId) -> bool {
@@ -300,6 +305,10 @@ impl Reply {
 
     pub(crate) fn is_gone(&self) -> bool {
         self.0.as_ref().is_none_or(|recipient| recipient.is_gone())
+    }
+
+    pub(crate) fn connection(&self) -> Option<usize> {
+        self.0.as_ref()?.connection()
     }
 
     /// See [`Recipient::take_share`].

@@ -10,6 +10,7 @@
 //! | `queue.rs` | the way from the driver to the applier and back |
 //! | `apply.rs` | applies entries, and calls [`crate::StateMachine::apply`] |
 //! | `query.rs` | answers queries |
+//! | `stopwatch.rs` | times the calls of the machine |
 //! | `snapshot.rs` | takes and restores snapshots |
 //! | `replay.rs` | compares a replay with the first run |
 //! | `database.rs` | saves and commits the state of a machine that has a database |
@@ -23,11 +24,12 @@ mod query;
 mod queue;
 mod replay;
 mod snapshot;
+mod stopwatch;
 pub(crate) mod trial;
 
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_core::{Configuration, EntryId, LogIndex};
@@ -39,10 +41,12 @@ pub(crate) use self::query::PollResult;
 pub(crate) use self::queue::{Answer, Progress, Query, QueryId, Queue, Report, Summary, Work};
 use self::replay::Replay;
 pub(crate) use self::snapshot::Frozen;
+use self::stopwatch::Stopwatch;
 use crate::error::StopReason;
 use crate::panics::{Panic, message_of};
 use crate::replica::checksum::RunningChecksum;
 use crate::replica::machine::Machine;
+use crate::replica::metrics::Recorded;
 use crate::replica::sessions::Sessions;
 use crate::replica::tasks::Tasks;
 use crate::versions::Rules;
@@ -56,7 +60,7 @@ const QUICK: Duration = Duration::from_micros(20);
 /// group applies its first few entries in the driver's task.
 const FIRST_PACE: Duration = Duration::from_micros(100);
 
-/// While it runs in the driver's task, the applier reads the clock once per this many entries and queries.
+/// While the machine is quick, the applier reads the clock once per this many entries and queries.
 const CLOCK_EACH_ITEMS: usize = 8;
 
 /// Owns the state machine and the rest of the replicated state, for example the sessions.
@@ -106,6 +110,9 @@ pub(crate) struct Applier {
     due: Option<Duration>,
     /// The number of entries and queries in the current work so far.
     items: usize,
+    stopwatch: Stopwatch,
+    /// Whether the latest run has ended because of `until`.
+    has_yielded: bool,
     /// The time at which the applier must yield, because it runs in the driver's task, or on a thread that it
     /// shares with other replicas. `None` if the applier may run until its queue is empty.
     until: Option<Duration>,
@@ -119,6 +126,7 @@ pub(crate) struct Shared {
     pub(crate) queue: Arc<Queue>,
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) tasks: Tasks,
+    pub(crate) metrics: Arc<Mutex<Recorded>>,
 }
 
 impl Applier {
@@ -153,6 +161,8 @@ impl Applier {
             pace,
             due: None,
             items: 0,
+            stopwatch: Stopwatch::default(),
+            has_yielded: false,
             until: None,
             response: Vec::new(),
             shared,
@@ -178,19 +188,23 @@ impl Applier {
     pub(crate) fn run(mut self: Box<Self>, until: Option<Duration>) -> Option<Box<Applier>> {
         let queue = Arc::clone(&self.shared.queue);
         self.until = until;
+        let has_yielded = mem::take(&mut self.has_yielded);
+        self.start_stopwatch(has_yielded);
         loop {
             let count;
             (self, count) = queue.park(self)?;
-            let began_at = self.shared.tasks.runtime.now();
+            let began_at = self.lap_began_at();
             let work = std::iter::from_fn(|| queue.pop()).take(count);
             if let Err(reason) = self.watched(String::new, |applier| applier.carry_out(work)) {
                 queue.report(Report::Stop(reason));
                 return None;
             }
             let items = u32::try_from(mem::take(&mut self.items)).unwrap_or(u32::MAX).max(1);
-            let now = self.shared.tasks.runtime.now();
+            self.end_lap();
+            let now = self.lap_began_at();
             self.pace = now.saturating_sub(began_at) / items;
             if until.is_some_and(|until| now >= until) {
+                self.has_yielded = true;
                 return Some(self);
             }
         }
@@ -199,6 +213,8 @@ impl Applier {
     /// Does the work. Stops early when the time `until` has passed.
     fn carry_out(&mut self, work: impl IntoIterator<Item = Work>) -> Result<(), StopReason> {
         for work in work {
+            let call = work.call();
+            self.begin_work(call);
             match work {
                 Work::Restore(meta) => self.restore(meta)?,
                 Work::Install(staged, done) => self.install(*staged, done)?,
@@ -210,10 +226,14 @@ impl Applier {
                 }
                 Work::Query(query) if self.has_reader() && query.is_plain() => {
                     self.after_commit(Read::Query(query))?;
+                    self.end_lap();
+                    self.count_overhead();
                 }
                 Work::Query(query) => {
+                    self.stopwatch.calls += u8::from(query.is_plain());
                     self.query(query);
-                    if self.count_item() {
+                    self.count_item();
+                    if self.must_yield() {
                         break;
                     }
                 }
@@ -225,22 +245,20 @@ impl Applier {
                 // So the applier has skipped these entries, and has nothing to save.
                 Work::Save if self.applied.index > self.handed_out => {}
                 Work::Save => _ = self.save_if_room()?,
-                Work::Commit => self.commit()?,
+                Work::Commit => {
+                    self.commit()?;
+                    self.count_overhead();
+                }
                 Work::Freeze(sender) => self.after_commit(Read::Freeze(sender))?,
                 Work::TryMigrations { version, time, rules } => {
                     self.try_migrations(version, time, rules)
                 }
             }
+            if call.is_none() {
+                self.restart_lap();
+            }
         }
         Ok(())
-    }
-
-    /// Counts an entry or a query. Returns whether the applier must yield because `until` has passed.
-    fn count_item(&mut self) -> bool {
-        self.items += 1;
-        self.until.is_some_and(|until| {
-            self.items.is_multiple_of(CLOCK_EACH_ITEMS) && self.shared.tasks.runtime.now() >= until
-        })
     }
 
     /// Runs `work`, which calls the state machine, and [reports](report_panic) a panic.

@@ -19,6 +19,7 @@
 //! |---|---|
 //! | `state.rs` | the core and the facts that all parts see, and the actions that they can request |
 //! | `proposals.rs` | proposals that the core has not got yet |
+//! | `backpressure.rs` | commands and queries that wait until the state machine has room for them |
 //! | `callers.rs` | the callers of all requests that the core has got, with their deadlines |
 //! | `apply_schedule.rs` | when the applier starts, and on which thread |
 //! | `commit_schedule.rs` | when the machine's database commits |
@@ -38,6 +39,7 @@
 //! | `io.rs` | storage, transport and tasks |
 
 mod apply_schedule;
+mod backpressure;
 mod callers;
 mod commit_notices;
 mod commit_schedule;
@@ -68,6 +70,7 @@ use std::time::Duration;
 use raft_core::{Effects, EntryId, Incarnation, LogIndex, Node, NodeId, Role, Term};
 
 use self::apply_schedule::ApplySchedule;
+use self::backpressure::Backpressure;
 use self::callers::Callers;
 use self::commit_notices::CommitNotices;
 pub(crate) use self::duties::was_member;
@@ -160,6 +163,7 @@ pub(crate) struct Driver {
     state: State,
     io: Io,
     proposals: Proposals,
+    backpressure: Option<Box<Backpressure>>,
     callers: Callers,
     applying: ApplySchedule,
     notices: CommitNotices,
@@ -219,6 +223,7 @@ impl Driver {
             queue: Arc::clone(&schedule.queue),
             storage: Arc::clone(&io.parts.storage),
             tasks: io.tasks.clone(),
+            metrics: Arc::clone(&io.handle().metrics),
         };
         let check_entries = state.options.divergence_check_entries;
         let mut applier = Box::new(Applier::new(machine, own_version, check_entries, shared));
@@ -240,6 +245,7 @@ impl Driver {
             state,
             io,
             proposals: Proposals::default(),
+            backpressure: None,
             callers: Callers::default(),
             applying: schedule,
             notices: CommitNotices::default(),
@@ -309,8 +315,13 @@ impl Driver {
         // the driver polls the reports whenever it has a completion, and the node stops with the real cause.
         let must_poll = alert.is_woken || !lists.batch.completions.is_empty();
         let has_results = must_poll && self.poll_futures(cx, lists).is_ready();
-        let has_work =
-            has_results || alert.is_due || !lists.batch.is_empty() || self.duties.are_due_at_once();
+        let may_release =
+            alert.is_woken && self.backpressure.as_ref().is_some_and(|it| it.holds_requests());
+        let has_work = has_results
+            || may_release
+            || alert.is_due
+            || !lists.batch.is_empty()
+            || self.duties.are_due_at_once();
         if has_work {
             self.round(cx, lists)?;
         }
@@ -380,6 +391,9 @@ impl Driver {
         self.io.shrink();
         self.fetches.shrink();
         self.proposals.shrink();
+        if let Some(backpressure) = &mut self.backpressure {
+            backpressure.shrink();
+        }
         self.callers.shrink();
         self.applying.queue.shrink();
         self.meter.shrink();
@@ -400,7 +414,8 @@ impl Driver {
     /// only an estimate.
     fn report_pending(&mut self, is_estimated: bool) {
         let Pending { queries, others } = self.callers.pending();
-        let pending = Pending { queries, others: others + self.proposals.len() };
+        let pending =
+            Pending { queries, others: others + self.proposals.len() + self.held_commands() };
         let has_pending = pending != Pending::default();
         let had_pending = mem::replace(&mut self.had_pending, has_pending);
         if has_pending || had_pending || is_estimated {
@@ -447,6 +462,7 @@ impl Driver {
         let deadlines = [
             if shrinks { self.shrink_at } else { Duration::MAX },
             self.proposals.next_deadline(&self.duties, &self.state),
+            self.backpressure.as_ref().map_or(Duration::MAX, |it| it.next_deadline(&self.state)),
             self.callers.next_deadline(),
             self.applying.next_deadline(&self.state, &self.callers),
             self.notices.next_deadline(&self.state),
@@ -487,6 +503,9 @@ impl Driver {
         self.answer_callers();
         self.callers.stop();
         self.proposals.stop();
+        if let Some(backpressure) = &mut self.backpressure {
+            backpressure.stop();
+        }
         self.duties.stop();
         if let Some(hosting) = &mut self.hosting {
             hosting.stop();

@@ -31,7 +31,7 @@ use crate::error::{ProposeError, Uncertain};
 use crate::options::Options;
 use crate::replica::handle::Handle;
 use crate::replica::intake::Load;
-use crate::replica::request::Request;
+use crate::replica::request::{Patience, Request};
 use crate::replica::responder::{Proposer, Responder};
 use crate::runtime::within;
 use crate::status::Status;
@@ -276,7 +276,11 @@ impl<T> Forward<'_, T> {
     async fn propose_here(&self, runtime: &dyn Runtime, timeout: Duration) -> Result<T, Miss> {
         let (sender, result) = oneshot::channel();
         let respond = (self.proposer)(Responder::Local(sender));
-        self.handle.intake.request(Request::Propose { draft: self.draft.clone(), respond });
+        self.handle.intake.request(Request::Propose {
+            draft: self.draft.clone(),
+            respond,
+            patience: Patience::Forwarded,
+        });
         match within(runtime, timeout, result).await {
             Some(Ok(result)) => Ok(result.inspect(|it| self.warn_if_unfit(it))?),
             Some(Err(oneshot::Canceled)) => Err(maybe(Uncertain::Stopped)),

@@ -58,7 +58,7 @@ impl Handle {
     ) -> Arc<Handle> {
         Arc::new(Handle {
             intake: Arc::new(intake),
-            metrics: Arc::default(),
+            metrics: Arc::new(Mutex::new(Recorded::new(options))),
             published: Arc::new(Watch::new(status)),
             fencing_number: Arc::default(),
             stopped: Arc::new(Watch::new(None)),

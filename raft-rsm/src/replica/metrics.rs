@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::options::Options;
+use crate::replica::capacity::Capacity;
 use crate::transport::TransportCounters;
 
 /// The work of a node since its start, for local callers and remote clients together: see
@@ -15,6 +17,14 @@ pub struct Metrics {
     pub queries: u64,
     /// The number of requests for which your code has panicked, or whose result cannot be serialized.
     pub failed_requests: u64,
+    /// The number of proposals and queries that had no result within [`crate::Options::request_timeout`].
+    /// [`crate::Refused::requests`] counts those that the node has refused.
+    pub timed_out_requests: u64,
+    /// The time of [`crate::StateMachine::apply`], with the decoding of the command and the encoding of the response.
+    /// While the calls take only microseconds, the node times up to eight together, and counts their mean.
+    pub apply_latencies: Latencies,
+    /// The same for the queries, except for those that may wait for a change.
+    pub query_latencies: Latencies,
     /// The time from the arrival of a proposal until its entry is applied. A proposal counts only if
     /// this node leads for all of this time.
     pub proposal_latencies: Latencies,
@@ -27,24 +37,86 @@ pub struct Metrics {
     pub transport: Option<TransportCounters>,
 }
 
-/// The part of the [`Metrics`] that the driver records. Many replicas of a host never get a request, so the
+/// The least time between two warnings about slow calls of one kind.
+const WARN_EACH: Duration = Duration::from_secs(10);
+
+/// A kind of call of the state machine.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Call {
+    #[default]
+    Apply,
+    Query,
+}
+
+impl Call {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Call::Apply => "apply",
+            Call::Query => "query",
+        }
+    }
+}
+
+/// The applier's measurements of one kind of call.
+#[derive(Default)]
+pub(crate) struct Timed {
+    pub(crate) latencies: Latencies,
+    pub(crate) capacity: Capacity,
+    warn_at: Duration,
+}
+
+/// The part of the [`Metrics`] that the replica records. Many replicas of a host never get a request, so the
 /// histograms of requests are allocated at their first use.
 #[derive(Default)]
 pub(crate) struct Recorded {
     pub(crate) proposals: u64,
     pub(crate) queries: u64,
     pub(crate) failed_requests: u64,
+    pub(crate) timed_out_requests: u64,
+    /// By [`Call`].
+    timed: [Option<Box<Timed>>; 2],
+    /// A call that takes longer gets a warning.
+    call_time_max: Option<Duration>,
     pub(crate) proposal_latencies: Option<Box<Latencies>>,
     pub(crate) read_latencies: Option<Box<Latencies>>,
     pub(crate) write_latencies: Latencies,
 }
 
 impl Recorded {
+    pub(crate) fn new(options: &Options) -> Recorded {
+        Recorded { call_time_max: Some(options.core.election_timeout), ..Recorded::default() }
+    }
+
+    pub(crate) fn timed(&mut self, call: Call) -> &mut Timed {
+        self.timed[call as usize].get_or_insert_default()
+    }
+
+    pub(crate) fn capacity(&self, call: Call) -> Capacity {
+        self.timed[call as usize].as_ref().map(|it| it.capacity).unwrap_or_default()
+    }
+
+    /// Returns whether a call that has ended at the time `now` gets a warning.
+    pub(crate) fn take_warning(&mut self, call: Call, took: Duration, now: Duration) -> bool {
+        let warns =
+            self.call_time_max.is_some_and(|max| took > max) && self.timed(call).warn_at <= now;
+        if warns {
+            self.timed(call).warn_at = now.saturating_add(WARN_EACH);
+        }
+        warns
+    }
+
+    fn latencies(&self, call: Call) -> Latencies {
+        self.timed[call as usize].as_ref().map(|it| it.latencies.clone()).unwrap_or_default()
+    }
+
     pub(crate) fn with(&self, transport: Option<TransportCounters>) -> Metrics {
         Metrics {
             proposals: self.proposals,
             queries: self.queries,
             failed_requests: self.failed_requests,
+            timed_out_requests: self.timed_out_requests,
+            apply_latencies: self.latencies(Call::Apply),
+            query_latencies: self.latencies(Call::Query),
             proposal_latencies: self.proposal_latencies.as_deref().cloned().unwrap_or_default(),
             read_latencies: self.read_latencies.as_deref().cloned().unwrap_or_default(),
             write_latencies: self.write_latencies.clone(),

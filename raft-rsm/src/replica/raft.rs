@@ -36,7 +36,7 @@ use crate::replica::machine::{
     ADMISSION, MachineValidator, Value, check_decodable, fingerprint_for,
 };
 use crate::replica::metrics::Metrics;
-use crate::replica::request::Request;
+use crate::replica::request::{Patience, Request};
 use crate::replica::responder::{Proposer, Responder};
 use crate::status::{FollowerStatus, Refused, Remembered, Status};
 use crate::sync::{Watcher, lock};
@@ -186,7 +186,11 @@ impl<M: StateMachine> Raft<M> {
     }
 
     async fn propose_session(&self, draft: Draft) -> Result<SessionId, ProposeError> {
-        let request = |caller| Request::Propose { draft, respond: Proposer::Session(caller) };
+        let request = |caller| Request::Propose {
+            draft,
+            respond: Proposer::Session(caller),
+            patience: Patience::Local,
+        };
         self.call(request, ProposeError::Maybe(Uncertain::Stopped)).await
     }
 
@@ -209,7 +213,11 @@ impl<M: StateMachine> Raft<M> {
         command: M::Command,
     ) -> Result<M::Response, ProposeError> {
         let draft = self.draft(known, command)?;
-        let request = |caller| Request::Propose { draft, respond: Proposer::Command(caller) };
+        let request = |caller| Request::Propose {
+            draft,
+            respond: Proposer::Command(caller),
+            patience: Patience::Local,
+        };
         let stopped = || ProposeError::Maybe(Uncertain::Stopped);
         self.call(request, stopped()).await?.take().ok_or_else(stopped)
     }
@@ -517,6 +525,7 @@ pub(crate) fn first_status(
         migration_trial: None,
         outvoted: Vec::new(),
         replay_differs_at: None,
+        overload: None,
         impaired: Vec::new(),
     }
 }

@@ -20,11 +20,23 @@ use crate::subscription::Position;
 /// The caller of a leadership confirmation. It is always local, because remote clients cannot request one.
 pub(crate) type ConfirmCaller = oneshot::Sender<Result<(), ConfirmError>>;
 
+/// How long the caller of a request waits for its result.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// A remote client gives up after about a second, but repeats a refused request.
+    Client,
+    /// The caller gives up after the request timeout, as a node does that forwards a command.
+    Forwarded,
+    /// The caller waits until this node answers.
+    Local,
+}
+
 /// A request, with the responder that returns the result to its caller.
 pub(crate) enum Request {
     Propose {
         draft: Draft,
         respond: Proposer,
+        patience: Patience,
     },
     Query {
         query: Value,

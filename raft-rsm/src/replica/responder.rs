@@ -84,6 +84,14 @@ impl<T, E> Responder<T, E> {
         }
     }
 
+    /// See [`crate::transport::Recipient::connection`].
+    pub(crate) fn connection(&self) -> Option<usize> {
+        match self {
+            Responder::Local(_) => None,
+            Responder::Remote { reply, .. } => reply.connection(),
+        }
+    }
+
     /// Gives a local caller `error`, and a client [`Failure::NotAdmitted`] with `problem`.
     pub(crate) fn refuse(self, error: E, problem: &str) {
         match self {
@@ -139,6 +147,13 @@ pub(crate) enum Proposer {
 }
 
 impl Proposer {
+    pub(crate) fn connection(&self) -> Option<usize> {
+        match self {
+            Proposer::Command(respond) => respond.connection(),
+            Proposer::Session(respond) => respond.connection(),
+        }
+    }
+
     pub(crate) fn form(&self) -> Form {
         match self {
             Proposer::Command(respond) => respond.form(),

@@ -20,7 +20,7 @@ use crate::replica::backups::{BackupContext, Backups};
 use crate::replica::handle::Handle;
 use crate::replica::machine::{Objection, Sender, Validator};
 use crate::replica::reach::Dials;
-use crate::replica::request::{Refusal, Request};
+use crate::replica::request::{Patience, Refusal, Request};
 use crate::replica::responder::{Proposer, Responder};
 use crate::subscription::{POLL_WAIT, Position};
 use crate::transport::{Reply, Service};
@@ -200,7 +200,7 @@ impl Server {
             Payload::decode(payload).map_err(|error| ProtocolError::Body(error.to_string()))?;
         let versions = RequestVersions { body: payload.version, ..versions };
         // The entry gets this node's limits for sessions and command names, and not those in the payload.
-        let request = match payload.content {
+        let mut request = match payload.content {
             Content::Command(command) => {
                 self.proposal(sender, Deduplicated::Not, versions, command, reply)?
             }
@@ -216,6 +216,9 @@ impl Server {
                 return Err(ProtocolError::Body("it is no proposal".to_owned()).into());
             }
         };
+        if let Request::Propose { patience, .. } = &mut request {
+            *patience = Patience::Forwarded;
+        }
         // The request names the incarnation that the sender expects the leader to have. If this node has
         // another incarnation, it may lead another cluster with the same id, so it refuses the command.
         let own = self.handle.published.read(|status| status.incarnation);
@@ -241,7 +244,11 @@ impl Server {
     ) -> Result<Request, Objection> {
         let draft = self.validator.admit(versions, body, sender, known)?;
         let respond = Responder::Remote { reply: reply.take(), version: versions.client };
-        Ok(Request::Propose { draft, respond: Proposer::Command(respond) })
+        Ok(Request::Propose {
+            draft,
+            respond: Proposer::Command(respond),
+            patience: Patience::Client,
+        })
     }
 
     fn query(
@@ -261,7 +268,11 @@ impl Server {
 
 /// Returns the request that opens or closes a session.
 fn session(draft: Draft, reply: &mut Reply) -> Request {
-    Request::Propose { draft, respond: Proposer::Session(Responder::remote(reply.take())) }
+    Request::Propose {
+        draft,
+        respond: Proposer::Session(Responder::remote(reply.take())),
+        patience: Patience::Client,
+    }
 }
 
 /// Turns `Unreadable` into `NotAdmitted`, for a forwarded proposal that the leader cannot decode. If the

@@ -66,7 +66,7 @@ impl Applier {
             && self.configuration == configuration
             && !entries.iter().any(is_configuration);
         for (at, entry) in entries.iter().enumerate() {
-            if self.count_item() {
+            if self.must_yield() {
                 let entries = entries.slice(at..entries.len());
                 return Ok(Some(Work::Apply(Applies { entries, configuration }, callers)));
             }
@@ -108,8 +108,10 @@ impl Applier {
                 let error = ProposeError::Maybe(Uncertain::SnapshotPassed);
                 self.answer(Answer::Entry(index, Err(error)));
             }
+            self.count_item();
         }
         self.checksum.end_batch();
+        self.end_lap();
         if let Some(last) = entries.last().map(|entry| entry.id) {
             self.handed_out = last.index;
             if self.applied == last {
@@ -117,7 +119,11 @@ impl Applier {
             }
             let summary = self.summary();
             self.shared.queue.report(Report::Applied { last, summary, entries });
+            let has_waiting = !self.waiting.is_empty();
             self.answer_ready_queries();
+            if has_waiting {
+                self.count_overhead();
+            }
         }
         Ok(None)
     }
@@ -214,6 +220,7 @@ impl Applier {
         self.machine.advance(&context);
         let outcome = match self.decide(&context, &payload.content) {
             Step::Apply(command, key) => {
+                self.stopwatch.calls += 1;
                 let mut response = None;
                 let command = Serialized {
                     entry: bytes,

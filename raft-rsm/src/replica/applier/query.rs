@@ -13,6 +13,7 @@ use std::{io, mem};
 
 use raft_core::LogIndex;
 
+use super::stopwatch::count_read;
 use super::{Answer, Applier, Query, QueryId, Queue, report_panic};
 use crate::codec::check::Unfit;
 use crate::codec::encode::Encode;
@@ -105,10 +106,14 @@ impl Applier {
             return;
         }
         let queue = Arc::clone(&self.shared.queue);
+        let metrics = Arc::clone(&self.shared.metrics);
+        let runtime = Arc::clone(&self.shared.tasks.runtime);
         let rule = self.panic_rule();
         let has_scope = self.uses_read_scopes();
         self.shared.tasks.spawn_job(Job::Query, move || {
-            while let Some((Query { id, value, form, seen, .. }, time)) = queue.next_read() {
+            while let Some((query, time)) = queue.next_read() {
+                let began_at = query.is_plain().then(|| runtime.now());
+                let Query { id, value, form, seen, .. } = query;
                 let output = || {
                     let (answer, index) = match has_scope {
                         true => queue.in_scope(id, seen.is_some(), || reader(value, time)),
@@ -124,7 +129,11 @@ impl Applier {
                     };
                     Some(form.output(answer, version))
                 };
-                match catch_unwind(AssertUnwindSafe(output)) {
+                let output = catch_unwind(AssertUnwindSafe(output));
+                if let Some(began_at) = began_at {
+                    count_read(&metrics, queue.applied(), began_at, runtime.now());
+                }
+                match output {
                     Ok(Some(output)) => queue.answer(Answer::Query(id, output), true),
                     Ok(None) => {}
                     Err(panic) => fail(&queue, id, panic, rule),

@@ -18,6 +18,7 @@ use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::Value;
+use crate::replica::metrics::Call;
 use crate::replica::read_scope::{LatestCommit, ReadScope};
 use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
@@ -26,7 +27,7 @@ use crate::sync::{OnDrop, lock};
 use crate::versions::Rules;
 
 /// The most threads that answer queries through the [`crate::Reader`] of a database.
-const READERS_MAX: u8 = 8;
+pub(super) const READERS_MAX: u8 = 8;
 
 /// A piece of work for the applier, which does all work in the order of the queue.
 #[derive(Debug)]
@@ -57,6 +58,15 @@ pub(crate) enum Work {
     TryMigrations { version: u32, time: Duration, rules: Rules },
 }
 
+impl Work {
+    pub(super) fn call(&self) -> Option<Call> {
+        if matches!(self, Work::Query(_)) {
+            return Some(Call::Query);
+        }
+        matches!(self, Work::Apply(..)).then_some(Call::Apply)
+    }
+}
+
 /// Identifies a query in the driver's table of callers.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueryId(pub(crate) u64);
@@ -77,12 +87,12 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    pub(super) fn is_among(&self, sorted: &[QueryId]) -> bool {
+    pub(crate) fn is_among(&self, sorted: &[QueryId]) -> bool {
         sorted.binary_search(&self.id).is_ok()
     }
 
     /// Whether this is a plain query: one that may be answered from any later state.
-    pub(super) fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         self.seen.is_none() && self.wait_until.is_none()
     }
 }
@@ -269,6 +279,14 @@ impl Queue {
 
     pub(crate) fn push_queries(&self, queries: Vec<Query>) {
         lock(&self.inner).work.extend(queries.into_iter().map(Work::Query));
+    }
+
+    /// Returns the number of plain queries that have not begun.
+    pub(crate) fn plain_queries(&self) -> usize {
+        let inner = lock(&self.inner);
+        let queued =
+            inner.work.iter().filter(|work| matches!(work, Work::Query(it) if it.is_plain()));
+        queued.count() + inner.reads.iter().filter(|query| query.is_plain()).count()
     }
 
     /// Removes the queries whose callers have timed out.

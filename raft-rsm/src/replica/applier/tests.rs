@@ -96,6 +96,7 @@ fn applier() -> Applier {
         1,
         CHECK_ENTRIES,
         Shared {
+            metrics: Arc::default(),
             queue: Arc::default(),
             storage: Arc::new(MemoryStorage::new(voters())),
             tasks: Tasks::new(

@@ -112,6 +112,7 @@ impl Applier {
         let options = Options::new(NodeId(1));
         let intake = Arc::new(Intake::of(Arc::default(), &options));
         let shared = Shared {
+            metrics: Arc::default(),
             queue: Arc::default(),
             storage: Arc::new(MemoryStorage::new(Configuration::default())),
             tasks: Tasks::new(intake, Arc::new(ThreadRuntime::new())),

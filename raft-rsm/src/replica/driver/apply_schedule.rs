@@ -135,7 +135,7 @@ impl ApplySchedule {
 
     pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {
         let mut start_at = if self.has_entries { self.start_at } else { Duration::MAX };
-        if let Some(commits) = &self.commits {
+        if let Some(commits) = self.commits.as_ref().filter(|_| !state.is_unchecked()) {
             start_at = start_at.min(commits.next_deadline(state, self.queue.awaits_commit()));
             if self.is_started {
                 start_at = start_at.min(commits.callers_at);

@@ -89,6 +89,8 @@ pub(super) struct Swept {
     pub(super) has_ended_waits: bool,
     /// If any queries were forgotten because their callers are gone: the ids of all others, in ascending order.
     pub(super) awaited: Option<Vec<QueryId>>,
+    /// The number of proposals and queries that have reached their deadline.
+    pub(super) timed_out: usize,
 }
 
 impl Callers {
@@ -289,11 +291,14 @@ impl Callers {
         let is_search_due = self.search_at.take_if(|at| *at <= now).is_some();
         let awaited = if is_search_due { self.forget_dropped(state) } else { None };
         let has_ended_waits = self.queries.end_waits(now);
+        let waiting =
+            |it: &Callers| it.proposed.len() + it.committed.len() + it.queries.load().count;
+        let before = waiting(self);
         let next = [self.proposed.sweep(now), self.committed.sweep(now), self.queries.sweep(now)];
         let operations = self.operations.iter().map(|(_, deadline)| *deadline);
         let earliest = next.into_iter().flatten().chain(operations).chain(self.search_at).min();
         self.sweep_at = earliest.map(|at| at.max(state.after(SWEEP_EACH)));
-        Some(Swept { has_ended_waits, awaited })
+        Some(Swept { has_ended_waits, awaited, timed_out: before - waiting(self) })
     }
 
     /// Forgets the callers that are gone, and plans the next search. Returns [`Swept::awaited`].

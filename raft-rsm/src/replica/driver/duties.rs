@@ -73,7 +73,7 @@ use self::disk_space::DiskSpace;
 use self::divergence::DivergenceCheck;
 use self::followers::Followers;
 use self::gate::Gate;
-pub(super) use self::gate::Hold;
+pub(super) use self::gate::{Hold, throttle};
 use self::health::{Health, Signs};
 use self::identity_check::IdentityCheck;
 pub(crate) use self::identity_check::was_member;

@@ -49,7 +49,8 @@ impl Driver {
         // Committed entries in the core, or delayed proposals, may be waiting for this `Report::Applied`.
         // Taking the report here would not pass them on, because only a whole round does that. So if such
         // entries or proposals exist, the report stays queued, and causes another round.
-        let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
+        let is_awaited = self.state.queued < self.state.node.commit()
+            || self.proposals.len() + self.held_commands() > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());
         }
@@ -142,9 +143,10 @@ impl Driver {
             callers.queries.fail(ready, &redirection(state));
         } else if !ready.is_empty() {
             self.meter.confirmed(&ready, state.now);
-            self.applying.push_queries(ready);
+            self.queue_queries(ready);
         }
 
+        let Driver { state, duties, callers, .. } = self;
         if let Some(outcome) = change.take() {
             duties.change_ended(outcome.map_err(Into::into), state, callers);
         }
@@ -199,6 +201,9 @@ impl Driver {
                 silent.clone_into(&mut status.silent);
             }
             self.io.publish(status);
+            if let Some(backpressure) = &self.backpressure {
+                backpressure.publish(status);
+            }
             self.duties.publish(status, state);
             let changed = before != (status.role, status.term, status.leader);
             if changed {

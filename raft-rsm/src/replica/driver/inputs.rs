@@ -239,6 +239,7 @@ impl Driver {
             Completion::NoReplica(host) => duties.host_lacks_replica(host, state),
             Completion::Stop(StopReason::Shutdown) => {
                 self.propose_all();
+                self.flush_commands_of_sole_voter();
                 self.duties.shut_down(&mut self.state, &self.callers)?;
             }
             Completion::Stop(reason) => return Err(reason),

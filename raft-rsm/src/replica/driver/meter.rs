@@ -8,7 +8,8 @@ use std::time::Duration;
 use raft_core::LogIndex;
 
 use crate::replica::applier::Query;
-use crate::replica::metrics::Recorded;
+use crate::replica::capacity::Capacity;
+use crate::replica::metrics::{Call, Recorded};
 use crate::sync::lock;
 
 /// The maximum number of `ProposalGroup`s. Further proposals join the newest group, which overstates their
@@ -79,6 +80,17 @@ impl Meter {
             let count = u32::try_from(group.len()).unwrap_or(u32::MAX);
             lock(&self.metrics).read_latencies.get_or_insert_default().add_times(took, count);
         }
+    }
+
+    pub(super) fn timed_out(&self, requests: usize) {
+        if requests > 0 {
+            lock(&self.metrics).timed_out_requests += requests as u64;
+        }
+    }
+
+    /// Returns the applier's measurement of the machine.
+    pub(super) fn capacity(&self, call: Call) -> Capacity {
+        lock(&self.metrics).capacity(call)
     }
 
     pub(super) fn written(&self, took: Duration) {

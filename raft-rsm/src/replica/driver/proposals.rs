@@ -21,6 +21,7 @@ use super::duties::{Duties, Hold};
 use super::state::State;
 use crate::codec::payload::{Draft, UnusedBytes};
 use crate::error::ProposeError;
+use crate::replica::request::Patience;
 use crate::replica::responder::Proposer;
 
 /// The size limit of a batch, in bytes. A larger batch would not lower the cost per byte.
@@ -29,6 +30,7 @@ const BATCH_BYTES_MAX: usize = 256 * 1024;
 pub(super) struct Proposal {
     pub(super) draft: Draft,
     pub(super) respond: Proposer,
+    pub(super) patience: Patience,
     /// When the driver took the proposal, on the runtime's clock.
     pub(super) arrived_at: Duration,
 }
@@ -58,10 +60,11 @@ impl Proposals {
         &mut self,
         draft: Draft,
         respond: Proposer,
+        patience: Patience,
         duties: &mut Duties,
         state: &State,
     ) {
-        let proposal = Proposal { draft, respond, arrived_at: state.now };
+        let proposal = Proposal { draft, respond, patience, arrived_at: state.now };
         let bytes = proposal.draft.encoded().len();
         duties.command_arrived(state);
         if let Some(hold) = duties.hold(state) {
@@ -201,7 +204,13 @@ mod tests {
         state: &mut State,
     ) -> Receipt<Value, ProposeError> {
         let (caller, receipt) = caller();
-        proposals.push(command(bytes), Proposer::Command(caller), &mut duties(state, None), state);
+        proposals.push(
+            command(bytes),
+            Proposer::Command(caller),
+            Patience::Local,
+            &mut duties(state, None),
+            state,
+        );
         receipt
     }
 

@@ -20,6 +20,7 @@ pub(super) fn redirection(state: &State) -> QueryError {
 
 impl Driver {
     pub(super) fn take_requests(&mut self, requests: &mut Vec<Request>) {
+        self.release_held();
         if requests.is_empty() {
             self.propose_due();
         } else {
@@ -46,9 +47,9 @@ impl Driver {
             let duties = &mut self.duties;
             let callers = &mut self.callers;
             match request {
-                Request::Propose { draft, respond } => {
+                Request::Propose { draft, respond, patience } => {
                     proposals += 1;
-                    self.proposals.push(draft, respond, duties, state);
+                    self.proposals.push(draft, respond, patience, duties, state);
                 }
                 Request::Query { query, consistency, wait, seen, len_bytes, respond } => {
                     state.lone_writes.read_arrived(state.now);
@@ -81,7 +82,7 @@ impl Driver {
         if self.state.is_unchecked() {
             self.callers.queries.wait_for_index(self.state.checks_until, stale);
         } else {
-            self.applying.push_queries(stale);
+            self.queue_queries(stale);
         }
         linearizable.append(&mut self.read_by_lease(by_lease));
         self.read_by_index(linearizable);
@@ -90,10 +91,15 @@ impl Driver {
 
     fn expire_callers(&mut self) {
         self.applying.abandon_queries(&self.state, &self.callers);
-        let Some(Swept { has_ended_waits, awaited }) = self.callers.expire(&self.state) else {
+        let Some(Swept { has_ended_waits, awaited, timed_out }) = self.callers.expire(&self.state)
+        else {
             return;
         };
+        self.meter.timed_out(timed_out);
         if let Some(awaited) = awaited {
+            if let Some(backpressure) = &mut self.backpressure {
+                backpressure.keep_queries(&awaited);
+            }
             self.applying.push(Work::KeepQueries(awaited));
         }
         self.applying.queue.expire_queries(self.state.now);
@@ -113,24 +119,44 @@ impl Driver {
         }
     }
 
-    /// Passes all delayed proposals to the core, so that the next request cannot overtake them.
+    /// Passes all delayed proposals to the core, so that the next request cannot overtake them. Under overload it does.
     pub(super) fn propose_all(&mut self) {
         if self.proposals.release_all(&self.duties, &self.state) {
             self.propose_batch();
+            self.flush_commands();
         }
     }
 
     fn propose_batch(&mut self) {
-        while let Some(Proposal { draft, respond, arrived_at }) = self.proposals.pop(&self.state) {
-            let state = &mut self.state;
-            let result = self.duties.append(draft, state);
-            self.proposals.count(result.is_ok());
-            match result {
-                Ok(id) => {
-                    self.meter.proposed(id.index, arrived_at);
-                    self.callers.add_proposal(id, respond, state);
-                }
-                Err(error) => respond.fail(error),
+        let last = self.state.node.last().index;
+        let mut room =
+            if self.held_commands() > 0 { 0 } else { self.room_for_commands(self.proposals.len()) };
+        while let Some(proposal) = self.proposals.pop(&self.state) {
+            let is_appended = if room > 0 {
+                self.append(proposal)
+            } else {
+                self.hold_command(proposal);
+                false
+            };
+            room -= usize::from(is_appended);
+            self.proposals.count(is_appended);
+        }
+        self.time_commit_after(last);
+    }
+
+    /// Returns whether the proposal has become an entry.
+    #[inline(always)]
+    pub(super) fn append(&mut self, proposal: Proposal) -> bool {
+        let Proposal { draft, respond, arrived_at, .. } = proposal;
+        match self.duties.append(draft, &mut self.state) {
+            Ok(id) => {
+                self.meter.proposed(id.index, arrived_at);
+                self.callers.add_proposal(id, respond, &self.state);
+                true
+            }
+            Err(error) => {
+                respond.fail(error);
+                false
             }
         }
     }

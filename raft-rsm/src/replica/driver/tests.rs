@@ -107,7 +107,11 @@ impl Harness {
 
     fn propose(&mut self) -> Receipt<Value, ProposeError> {
         let (caller, receipt) = caller();
-        let request = Request::Propose { draft: command(0), respond: Proposer::Command(caller) };
+        let request = Request::Propose {
+            draft: command(0),
+            respond: Proposer::Command(caller),
+            patience: crate::replica::request::Patience::Local,
+        };
         self.driver().io.handle().intake.request(request);
         self.pass(Duration::ZERO);
         receipt

@@ -44,8 +44,11 @@ fn ask(intake: &Intake, len_bytes: usize) -> bool {
 fn propose(intake: &Intake, len_bytes: usize) -> bool {
     let (sender, answer) = oneshot::channel();
     let draft = Draft::encoded_command(Deduplicated::Not, 1, &vec![0; len_bytes]);
-    intake
-        .request(Request::Propose { draft, respond: Proposer::Command(Responder::Local(sender)) });
+    intake.request(Request::Propose {
+        draft,
+        respond: Proposer::Command(Responder::Local(sender)),
+        patience: crate::replica::request::Patience::Local,
+    });
     match answer.now_or_never() {
         None => true,
         Some(answer) => {

@@ -68,6 +68,10 @@ impl Recipient for Caller {
         inflight.closed || inflight.dropped.contains(&self.id)
     }
 
+    fn connection(&self) -> Option<usize> {
+        Some(Arc::as_ptr(&self.requests).addr())
+    }
+
     fn take_share(&mut self, group: GroupId) -> bool {
         let limits = &self.requests.context.limits;
         let limit =

@@ -122,9 +122,16 @@ impl Queries {
 
     /// Returns whether the caller of a query still waits for its answer.
     pub(crate) fn is_awaited(&self, id: QueryId) -> bool {
+        self.caller(id).is_some_and(|caller| !caller.respond.is_gone())
+    }
+
+    pub(crate) fn connection_of(&self, id: QueryId) -> Option<usize> {
+        self.caller(id)?.respond.connection()
+    }
+
+    fn caller(&self, id: QueryId) -> Option<&Caller> {
         let at = self.callers.binary_search_by_key(&id, |caller| caller.id).ok();
-        let caller = at.and_then(|at| self.callers.get(at)).or_else(|| self.overtaken.get(&id));
-        caller.is_some_and(|caller| !caller.respond.is_gone())
+        at.and_then(|at| self.callers.get(at)).or_else(|| self.overtaken.get(&id))
     }
 
     /// Forgets the queries whose callers are gone. If there were any, returns the ids of all other queries, in

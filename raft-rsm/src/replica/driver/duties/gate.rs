@@ -6,9 +6,13 @@
 //! machine's `admission` must accept it. It gets `Busy` if the mailbox is full (`intake.rs`), or if a host has too
 //! many entries in memory. `proposals.rs` keeps the held commands, and delays others briefly to form batches.
 //!
+//! While the state machine has enough work, `gate/throttle.rs` lets a command wait or refuses it.
+//!
 //! After the gate, a command fails if a new leader commits another entry in its place. It ends in doubt if this
 //! node cannot learn the outcome in time, or stops (`callers.rs`). When it is applied, its session or its name can
 //! still refuse it (`sessions.rs`).
+
+pub(crate) mod throttle;
 
 use std::time::Duration;
 

@@ -24,6 +24,11 @@ impl Duties {
         self.health.own().is_some()
     }
 
+    /// Returns whether the machine restores a snapshot or hangs, and so answers no query at all.
+    pub(crate) fn is_machine_blocked(&self) -> bool {
+        self.snapshots.is_restoring() || self.apply_stall.is_late()
+    }
+
     pub(crate) fn full_disk_blocks_write(&self, state: &State) -> bool {
         self.disk_space.blocks_write(state)
     }
