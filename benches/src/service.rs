@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `compare` | the program `compare`: its command line, scenarios and report |
 //! | `growth` | the program `growth` |
+//! | `overload` | the program `overload` |
 //! | `layers` | the clusters for the criterion benchmark `service` |
 //! | `contestant` | the interfaces, settings and checks that all implementations share |
 //! | `replicas` | this library in one process |
@@ -33,6 +34,7 @@ mod kv;
 mod layers;
 mod load;
 mod network;
+mod overload;
 #[cfg(feature = "peers")]
 mod peers;
 mod process;
@@ -45,3 +47,4 @@ mod threads_node;
 pub use self::compare::compare;
 pub use self::growth::growth;
 pub use self::layers::{in_one_process, in_three_processes};
+pub use self::overload::overload;
