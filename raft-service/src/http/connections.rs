@@ -1,4 +1,8 @@
 //! Accepts connections, and limits their number and idle time.
+//!
+//! Under overload, every connection may have a request that waits for the state machine. Probes must still get
+//! through, or a load balancer would take a working node out of service. So a connection beyond the limit becomes
+//! a *spare* connection: it carries one request, which is refused unless it is for one of the [`MONITORING_PATHS`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -7,15 +11,18 @@ use std::time::Duration;
 
 use axum::http::header::{CONNECTION, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, Request};
+use axum::response::IntoResponse;
 use futures::TryFutureExt;
+use futures::future::{Either, ok};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raft_rsm::transport::{ConnectionBudget, Counted};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::timeout;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, timeout};
 
 use super::body::with_time_limit;
 use super::dispatch::Dispatcher;
@@ -38,8 +45,16 @@ const SCARCE_PAUSE: Duration = Duration::from_millis(1);
 /// maximum number of such connections. Further ones are closed at once, and their clients may see a
 /// reset instead of the response.
 const REFUSED_OPEN_MAX: usize = 256;
-/// The maximum number of refused connections that stay open while the budget of open files is used up.
+/// The maximum number of refused and spare connections that stay open while the budget of open files is used up.
 const REFUSED_OPEN_BEYOND_BUDGET: usize = 8;
+
+const MONITORING_PATHS: [&str; 4] = ["/healthz", "/readyz", "/leaderz", "/metrics"];
+
+/// The maximum number of spare connections. Further ones are refused before their request is read.
+const SPARE_OPEN_MAX: usize = 256;
+
+/// A client with work begins a request within this time after it has connected, or has got a response.
+const REQUEST_EXPECTED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The limits of hyper's parser are set higher than the server's own limits on a request head (request line
 /// and headers). This lets the server refuse an oversized head with its usual JSON error. A head that exceeds
@@ -53,7 +68,7 @@ const AGE_MAX: Duration = Duration::from_secs(600);
 /// How the server keeps the number of connections within its limit.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(super) enum Policy {
-    /// A new connection replaces an idle one. If none is idle, the new one gets an error response.
+    /// A new connection replaces an idle one. If none is idle, the new one becomes a spare connection.
     ReplaceIdle,
     /// At the connection limit, the server closes new connections at once. It closes a served connection
     /// when that connection has been open for [`AGE_MAX`].
@@ -73,6 +88,9 @@ impl Policy {
 
 type Open = BTreeMap<u64, (Arc<Connection>, Counted)>;
 
+/// Allows a refused or spare connection to stay open.
+type Place = (OwnedSemaphorePermit, Counted);
+
 /// The open connections.
 pub(super) struct Connections {
     open_max: usize,
@@ -85,6 +103,8 @@ pub(super) struct Connections {
     refused: AtomicU64,
     /// Limits the refused connections that are still open. Each of them holds one permit.
     refused_open: Arc<Semaphore>,
+    /// The same for the spare connections.
+    spare_open: Arc<Semaphore>,
 }
 
 /// An open connection.
@@ -94,6 +114,9 @@ struct Connection {
     under_way: AtomicUsize,
     /// The clock value when the last request arrived, or when the connection was opened.
     active_at: AtomicU64,
+    /// When the last response was sent, or when the connection was opened.
+    quiet_since: Mutex<Instant>,
+    is_spare: bool,
     to_be_closed: Notify,
 }
 
@@ -113,6 +136,7 @@ impl Connections {
             clock: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             refused_open: Arc::new(Semaphore::new(REFUSED_OPEN_MAX)),
+            spare_open: Arc::new(Semaphore::new(SPARE_OPEN_MAX)),
         }
     }
 
@@ -156,12 +180,22 @@ impl Connections {
                         Policy::FirstCome => drop(tokio::spawn(timeout(AGE_MAX, served))),
                     }
                 }
-                None => {
-                    self.refused.fetch_add(1, Ordering::Relaxed);
-                    if self.policy == Policy::ReplaceIdle {
-                        self.refuse(stream);
+                None if self.policy == Policy::FirstCome => self.count_refusal(),
+                None => match self.place_beyond_limit(&self.spare_open) {
+                    Some(place) => {
+                        let connection =
+                            Arc::new(Connection { is_spare: true, ..Connection::new(self.tick()) });
+                        let spare =
+                            CountedConnection { connections: Arc::clone(&self), connection };
+                        tokio::spawn(spare.serve_spare(
+                            stream,
+                            place,
+                            Arc::clone(&dispatcher),
+                            stopping.clone(),
+                        ));
                     }
-                }
+                    None => self.refuse(stream),
+                },
             }
         }
     }
@@ -175,49 +209,51 @@ impl Connections {
             if self.policy == Policy::FirstCome {
                 return None;
             }
-            let others = open.values().map(|(other, _)| other);
-            // If most connections have never sent a request, close one of those. Otherwise a flood of unused
-            // connections could displace the connections of real clients.
-            let is_flood =
-                others.clone().filter(|other| other.is_unused()).count() * 2 > open.len();
-            let quiet = others.filter(|other| other.is_quiet() && (other.is_unused() || !is_flood));
-            let longest = quiet.min_by_key(|other| other.active_at.load(Ordering::Relaxed))?;
+            let longest = replaceable(&open)?;
             let id = longest.id;
             let longest = Arc::clone(longest);
             open.remove(&id);
             longest.to_be_closed.notify_one();
         }
         let id = self.tick();
-        let connection = Arc::new(Connection {
-            id,
-            under_way: AtomicUsize::new(0),
-            active_at: AtomicU64::new(id),
-            to_be_closed: Notify::new(),
-        });
+        let connection = Arc::new(Connection::new(id));
         open.insert(id, (Arc::clone(&connection), counted));
         Some(connection)
     }
 
     /// Sends an error response, and closes the connection once the client has read it.
     fn refuse(&self, stream: TcpStream) {
-        let error = HttpError::unavailable("busy", "too many connections are open");
+        self.count_refusal();
         let Ok(mut stream) = stream.into_std() else { return };
         // This write does not block, because the socket's send buffer is still empty and the response fits
         // into it.
-        let _ = std::io::Write::write(&mut stream, &error.on_the_wire());
-        let counted = self.budget.count();
-        let lingering = REFUSED_OPEN_MAX - self.refused_open.available_permits();
-        if lingering >= REFUSED_OPEN_BEYOND_BUDGET && self.budget.is_exceeded() {
-            return;
+        let _ = std::io::Write::write(&mut stream, &too_many_connections().on_the_wire());
+        if let Ok(stream) = TcpStream::from_std(stream) {
+            self.close_refused(stream);
         }
-        if let (Ok(permit), Ok(mut stream)) =
-            (Arc::clone(&self.refused_open).try_acquire_owned(), TcpStream::from_std(stream))
-        {
+    }
+
+    fn close_refused(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        if let Some(place) = self.place_beyond_limit(&self.refused_open) {
             tokio::spawn(async move {
                 linger(&mut stream).await;
-                drop((permit, counted));
+                drop(place);
             });
         }
+    }
+
+    fn place_beyond_limit(&self, permits: &Arc<Semaphore>) -> Option<Place> {
+        let counted = self.budget.count();
+        let lingering = REFUSED_OPEN_MAX - self.refused_open.available_permits();
+        let spare = SPARE_OPEN_MAX - self.spare_open.available_permits();
+        if lingering + spare >= REFUSED_OPEN_BEYOND_BUDGET && self.budget.is_exceeded() {
+            return None;
+        }
+        Some((Arc::clone(permits).try_acquire_owned().ok()?, counted))
+    }
+
+    fn count_refusal(&self) {
+        self.refused.fetch_add(1, Ordering::Relaxed);
     }
 
     fn tick(&self) -> u64 {
@@ -229,7 +265,42 @@ impl Connections {
     }
 }
 
+fn too_many_connections() -> HttpError {
+    HttpError::unavailable("busy", "too many connections are open")
+}
+
+/// Returns the idle connection that should make room for a new one.
+fn replaceable(open: &Open) -> Option<&Arc<Connection>> {
+    let mut quiet = Vec::from_iter(open.values().map(|(it, _)| it).filter(|it| it.is_quiet()));
+    // If most connections have never sent a request, close one of those. Otherwise a flood of unused
+    // connections could displace the connections of real clients.
+    if quiet.iter().filter(|it| it.is_unused()).count() * 2 > open.len() {
+        quiet.retain(|it| it.is_unused());
+    }
+    // Under overload, the few idle connections are about to get a request. If the server closed one, its client
+    // could not tell whether that request has taken effect.
+    if quiet.len() * 4 < open.len() {
+        quiet.retain(|it| it.quiet_since().elapsed() >= REQUEST_EXPECTED_WITHIN);
+    }
+    quiet.into_iter().min_by_key(|it| it.active_at.load(Ordering::Relaxed))
+}
+
 impl Connection {
+    fn new(id: u64) -> Connection {
+        Connection {
+            id,
+            under_way: AtomicUsize::new(0),
+            active_at: AtomicU64::new(id),
+            quiet_since: Mutex::new(Instant::now()),
+            is_spare: false,
+            to_be_closed: Notify::new(),
+        }
+    }
+
+    fn quiet_since(&self) -> MutexGuard<'_, Instant> {
+        self.quiet_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn is_unused(&self) -> bool {
         self.active_at.load(Ordering::Relaxed) == self.id
     }
@@ -247,8 +318,8 @@ impl Connection {
     }
 }
 
-/// An open connection that counts towards the limit. Dropping this value removes the connection
-/// from [`Connections`].
+/// An open connection that counts towards the limit, unless it is spare. Dropping this value removes the
+/// connection from [`Connections`].
 struct CountedConnection {
     connections: Arc<Connections>,
     connection: Arc<Connection>,
@@ -279,6 +350,30 @@ impl CountedConnection {
         }
     }
 
+    async fn serve_spare(
+        self,
+        stream: TcpStream,
+        place: Place,
+        dispatcher: Arc<Dispatcher>,
+        mut stopping: watch::Receiver<bool>,
+    ) {
+        if timeout(REQUEST_EXPECTED_WITHIN, stream.peek(&mut [0])).await.is_err() {
+            drop(place);
+            return self.connections.refuse(stream);
+        }
+        let _ = stream.set_nodelay(true);
+        let served = async {
+            let (mut stream, peer) = self.connections.guard.handshake(stream).await?;
+            let is_read = self.answer(&mut stream, &peer, &dispatcher, &mut stopping).await;
+            (!is_read).then_some(stream)
+        };
+        let unread = timeout(HEAD_TIMEOUT, served).await;
+        drop(place);
+        if let Ok(Some(stream)) = unread {
+            self.connections.close_refused(stream);
+        }
+    }
+
     /// Answers the requests on a connection. Returns `false` if the client may still be sending.
     async fn answer(
         &self,
@@ -296,11 +391,17 @@ impl CountedConnection {
             let is_last = request.headers().contains_key(TRANSFER_ENCODING);
             let (request, arrival) = Arrival::of(request);
             let is_read = &is_read;
-            let response = dispatcher.call(Arc::clone(peer), request.map(with_time_limit));
+            let is_spare = self.connection.is_spare;
+            let response = if is_spare && !MONITORING_PATHS.contains(&request.uri().path()) {
+                self.connections.count_refusal();
+                Either::Left(ok(too_many_connections().into_response()))
+            } else {
+                Either::Right(dispatcher.call(Arc::clone(peer), request.map(with_time_limit)))
+            };
             response.map_ok(move |mut response| {
                 let is_complete = arrival.is_complete() && !is_last;
                 is_read.store(is_complete, Ordering::Relaxed);
-                if !is_complete {
+                if !is_complete || is_spare {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
                 response.map(|body| Held::new(body, under_way))
@@ -377,6 +478,7 @@ impl UnderWay {
 
 impl Drop for UnderWay {
     fn drop(&mut self) {
+        *self.0.quiet_since() = Instant::now();
         self.0.under_way.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -384,8 +486,7 @@ impl Drop for UnderWay {
 #[cfg(test)]
 mod tests {
     use axum::Router;
-    use tokio::io::AsyncWriteExt;
-    use tokio::time::Instant;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
@@ -425,5 +526,56 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_connection_that_keeps_others_out_is_closed_early() {
         assert_eq!(seconds_open(Policy::FirstCome, REQUEST).await, 10);
+    }
+
+    /// Returns a port at its limit, on which each connection has a request under way.
+    fn full_port() -> (Arc<Connections>, Vec<UnderWay>) {
+        let connections =
+            Connections::new(5, Policy::ReplaceIdle, ConnectionBudget::new(), Guard::default());
+        let entered = Vec::from_iter((0..5).map(|_| connections.enter().unwrap()));
+        entered.iter().for_each(|it| it.under_way.store(1, Ordering::Relaxed));
+        (Arc::new(connections), entered.into_iter().map(UnderWay).collect())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_port_keeps_a_connection_that_expects_a_request() {
+        let (connections, mut requests) = full_port();
+        tokio::time::sleep(REQUEST_EXPECTED_WITHIN).await;
+        requests.pop();
+        assert!(connections.enter().is_none(), "the answered connection was replaced");
+        tokio::time::sleep(REQUEST_EXPECTED_WITHIN).await;
+        assert!(connections.enter().is_some());
+        assert!(connections.enter().is_none(), "the new connection was replaced");
+    }
+
+    #[tokio::test]
+    async fn full_port_serves_probes_and_refuses_other_requests() {
+        let (connections, _requests) = full_port();
+        let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
+        let listener = Listener::new(vec![(address, socket)], address.to_string()).unwrap();
+        let mut clients = Vec::new();
+        for (start, rest, expected) in [
+            ("POST /v1/commands", "content-length: 2\r\n\r\n{}", "retry-after: 1"),
+            ("GET /readyz", "\r\n", "200 OK"),
+            ("GET /metrics", "\r\n", "200 OK"),
+        ] {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            let request = format!("{start} HTTP/1.1\r\nhost: x\r\n{rest}");
+            client.write_all(request.as_bytes()).await.unwrap();
+            clients.push((client, expected));
+        }
+        let dispatcher = Dispatcher::new(Router::new().fallback(async || "served"));
+        let (_stop, stopping) = watch::channel(false);
+        tokio::spawn(Arc::clone(&connections).accept(listener, dispatcher, stopping));
+        for (mut client, expected) in clients {
+            let mut response = String::new();
+            client.read_to_string(&mut response).await.unwrap();
+            assert!(
+                response.contains(expected) && response.contains("connection: close"),
+                "{response}"
+            );
+        }
+        assert_eq!(connections.refused(), 1);
     }
 }
