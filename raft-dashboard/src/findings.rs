@@ -125,6 +125,7 @@ kinds! {
     UpgradeWaits = "upgrade-waits", Warning;
     RefusesSnapshots = "refuses-snapshots", Warning;
     SnapshotTooLong = "snapshot-too-long", Warning;
+    Overloaded = "overloaded", Warning;
     RefusesWork = "refuses-work", Warning;
     TableNearlyFull = "table-nearly-full", Warning;
     CertificateExpires = "certificate-expires", Warning;

@@ -7,7 +7,7 @@ use raft_dashboard::labels::stall_warnings;
 #[doc(inline)]
 pub use raft_dashboard::labels::{ROLES, refused, role};
 use raft_rsm::raft_core::EntryId;
-use raft_rsm::{CatchUp, Status, TableStatus};
+use raft_rsm::{CatchUp, Overload, Status, TableStatus};
 use serde_json::{Value, json};
 
 use crate::stdio::one_line;
@@ -76,12 +76,20 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         })),
         "outvoted": Value::from_iter(status.outvoted.iter().map(|id| id.0)),
         "replay_differs_at": status.replay_differs_at.map(|index| index.0),
+        "overload": status.overload.as_deref().map(overload_json),
         "refused": Value::from_iter(refused(status)),
         "version": status.version,
         "version_known": status.version_known,
         "library_version": status.library_version,
         "library_version_known": status.library_version_known,
         "version_waits_for": status.version_waits_for.iter().map(|id| id.0).collect::<Vec<_>>(),
+    })
+}
+
+fn overload_json(overload: &Overload) -> Value {
+    json!({
+        "command_seconds": overload.command_time.map(|time| time.as_secs_f64()),
+        "query_seconds": overload.query_time.map(|time| time.as_secs_f64()),
     })
 }
 

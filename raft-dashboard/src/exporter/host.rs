@@ -1,6 +1,6 @@
 //! The metrics of a host. `docs/operating-hosts.md` explains them. No metric is labelled by group.
 
-use raft_rsm::host::Host;
+use raft_rsm::host::{Concern, Host};
 
 use super::Exporter;
 use super::replica::{of_tls, of_transport};
@@ -14,6 +14,8 @@ impl Exporter {
     pub async fn of_host(host: &Host) -> Exporter {
         let mut text = Exporter::default();
         let it = own_status(host).await;
+        let overloaded =
+            it.details.concerns.get(&Concern::Overloaded).map_or(0, |(count, _)| *count);
         let counts = [
             ("replicas", "Replicas on this host.", it.replicas),
             ("replicas_max", "The limit of raft_host_replicas.", it.replicas_max),
@@ -22,6 +24,7 @@ impl Exporter {
             ("replicas_without_leader", "Replicas that know no leader.", without_leader(&it)),
             ("replicas_with_problem", "Replicas that do not run, or wait.", it.problems),
             ("replicas_with_warning", "Other replicas that need attention.", it.warnings),
+            ("replicas_overloaded", "Replicas whose warning is an overload.", overloaded),
             ("replicas_missing", "Voters that this host has lost.", it.missing),
             ("ready", "Whether /readyz succeeds.", unready(&it).is_none().into()),
             ("voters", "Voters of the groups that this host leads.", it.voters.values().sum()),

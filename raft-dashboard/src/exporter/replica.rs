@@ -154,6 +154,8 @@ fn of_refusals(text: &mut Exporter, status: &Status) {
     let reasons = refused(status).map(|(reason, count)| ([("reason", reason)], count));
     let help = "Messages, requests and snapshots that the node refused, by reason.";
     text.family("raft_refused_total", "counter", help, reasons);
+    let help = "Whether the node refuses requests because its state machine cannot keep up.";
+    text.single("raft_overloaded", "gauge", help, status.overload.is_some().into());
 }
 
 /// Adds the TLS metrics. Without TLS, only `raft_tls_required` has a value.
@@ -192,6 +194,12 @@ fn of_work(text: &mut Exporter, metrics: &Metrics) {
     );
     text.single("raft_proposals_total", "counter", "Proposals that arrived.", metrics.proposals);
     text.single("raft_queries_total", "counter", "Queries that arrived.", metrics.queries);
+    let help = "Proposals and queries that had no result within the request timeout.";
+    text.single("raft_timed_out_requests_total", "counter", help, metrics.timed_out_requests);
+    let help = "Time that the state machine takes to apply a command.";
+    text.histograms("raft_apply_seconds", help, [(NO_LABELS, &metrics.apply_latencies)]);
+    let help = "Time that the state machine takes to answer a query.";
+    text.histograms("raft_query_seconds", help, [(NO_LABELS, &metrics.query_latencies)]);
     let help = "Time from the arrival of a proposal until it is applied.";
     text.histograms("raft_proposal_seconds", help, [(NO_LABELS, &metrics.proposal_latencies)]);
     let help = "Time to confirm that the state is current for a linearizable or lease query.";
@@ -261,6 +269,27 @@ mod tests {
         ] {
             let line = format!("\nraft_catch_up_{name}{{member=\"2\"}} {value}\n");
             assert!(text.to_string().contains(&line), "{text}");
+        }
+    }
+
+    #[test]
+    fn exporter_shows_overload_and_the_times_of_the_machine() {
+        let mut text = Exporter::default();
+        let mut status = status_of_leader();
+        status.overload = serde_json::from_str("[[2, 0], null]").unwrap();
+        of_refusals(&mut text, &status);
+        let mut metrics = Metrics::default();
+        metrics.apply_latencies.add(std::time::Duration::from_secs(2));
+        metrics.query_latencies.add(std::time::Duration::from_secs(3));
+        metrics.timed_out_requests = 4;
+        of_work(&mut text, &metrics);
+        for sample in [
+            "overloaded 1",
+            "apply_seconds_sum 2",
+            "query_seconds_sum 3",
+            "timed_out_requests_total 4",
+        ] {
+            assert!(text.to_string().contains(&format!("\nraft_{sample}\n")), "{text}");
         }
     }
 

@@ -2,7 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use raft_rsm::{ClientError, Divergence, Impairment, NodeId, Status, Symptom, TlsStatus, Trouble};
+use raft_rsm::{
+    ClientError, Divergence, Impairment, NodeId, Overload, Status, Symptom, TlsStatus, Trouble,
+};
 
 use super::{Finding, Judge, Kind, Severity, reason};
 use crate::labels::{catch_up_of, refused, stall_warnings};
@@ -187,6 +189,9 @@ impl Node<'_, '_> {
                 format!("tries the migration to version {}, so requests wait", trial.version);
             self.say(Kind::TriesMigration, &text, "wait, or start that node with its old program");
         }
+        if let Some(overload) = &status.overload {
+            self.describe(of_overload(overload));
+        }
         if status.refused.snapshots_too_long > 0 {
             let remedy = "raise its option snapshot_bytes_max";
             self.say(Kind::SnapshotTooLong, "has refused a snapshot as too long", remedy);
@@ -252,6 +257,23 @@ impl Node<'_, '_> {
 
 fn trial_failure(status: &Status) -> Option<&str> {
     status.migration_trial.as_ref()?.failure.as_deref()
+}
+
+fn of_overload(overload: &Overload) -> Description {
+    let times = [("commands", overload.command_time), ("queries", overload.query_time)];
+    let rates = times.into_iter().filter_map(|(calls, time)| {
+        let time = time?;
+        Some(format!("{:.1} {calls} a second ({time:.1?} each)", time.as_secs_f64().recip()))
+    });
+    let rates = Vec::from_iter(rates).join(" or ");
+    let text = format!(
+        "is overloaded: its state machine completes {rates}, and the node refuses the rest"
+    );
+    (
+        Kind::Overloaded,
+        text,
+        "send fewer requests, or make them cheaper; see docs/troubleshooting.md",
+    )
 }
 
 /// Describes a node that gave no status.

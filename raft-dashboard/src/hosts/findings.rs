@@ -183,6 +183,7 @@ fn describe(concern: Concern) -> (Kind, &'static str, &'static str) {
         ),
         Concern::RefusesSnapshots => (Kind::RefusesSnapshots, "with refused snapshots", SEE_LIST),
         Concern::MigrationFails => (Kind::MigrationFails, "with a failed migration", SEE_LIST),
+        Concern::Overloaded => (Kind::Overloaded, "under overload", SEE_LIST),
         Concern::NoVoter => (Kind::NotVoterYet, "joining or leaving", WAIT),
         Concern::LeftOver => (
             Kind::NotAdded,

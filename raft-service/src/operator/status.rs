@@ -28,7 +28,7 @@ Each node reports its own view. A node that was cut off may still regard itself,
 older term. The role `removed` marks a node that the cluster has removed: stop it. `last` is the last entry of the log. \
 Of two logs, the one whose last entry has the higher term is newer, whatever the indexes. `log` is the size of the log on \
 disk. `sessions` and `names` are the numbers of open sessions and of remembered idempotency keys, with their limits. `refused` is the number of messages that the \
-node has refused since its start, plus the requests that found a full queue; --json shows the count of each kind. Members are shown even if --cluster does not name \
+node has refused since its start, plus the requests that it was too busy for; --json shows the count of each kind. Members are shown even if --cluster does not name \
 them. `cluster` is the id for --cluster-id. \
 A node that is reachable `without data` waits for the founding of its cluster, or for its place in it. \
 `tls` is `optional` while a node also accepts plain connections.

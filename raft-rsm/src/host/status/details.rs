@@ -66,6 +66,8 @@ pub enum Concern {
     OtherLeader,
     /// Another host knows another group with this id, which may be destroyed.
     SameId,
+    /// The replica refuses requests, because its state machine cannot keep up.
+    Overloaded,
     /// A concern of a later release. It is never sent, so a new variant goes before it.
     #[serde(other)]
     Other,

@@ -12,7 +12,7 @@ use raft_core::NodeId;
 
 use super::details::Concern;
 use crate::host::groups::replica::Need;
-use crate::{Status, Trouble};
+use crate::{Overload, Status, Trouble};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
@@ -52,6 +52,8 @@ pub(crate) enum Warning {
     FollowerStalls(NodeId),
     /// The replica is a sole voter, and the given host leads the same group with other voters.
     OtherLeader(NodeId),
+    /// See [`Status::overload`].
+    Overloaded,
 }
 
 impl Health {
@@ -98,6 +100,7 @@ impl Health {
         health.delays_readiness = is_unfit && need != Need::None;
         let warning = own_trouble.map(Warning::Trouble).or_else(|| of_group(status, need, runs));
         let warning = warning.or(mild_trouble.map(Warning::Trouble));
+        let warning = warning.or(status.overload.is_some().then_some(Warning::Overloaded));
         Health { warning: warning.filter(|_| status.running), ..health }
     }
 }
@@ -158,11 +161,18 @@ impl Warning {
             Warning::Behind | Warning::Uncompared | Warning::VoterLags(_) => Concern::Behind,
             Warning::FollowerStalls(_) => Concern::Stalled,
             Warning::OtherLeader(_) => Concern::OtherLeader,
+            Warning::Overloaded => Concern::Overloaded,
         }
     }
 
     /// Returns the warning's text, with the details that only the replica's `status` has.
     pub(crate) fn describe(self, status: &Status) -> String {
+        if let (Warning::Overloaded, Some(overload)) = (self, &status.overload) {
+            return format!(
+                "{self}: {}; send this group fewer requests, or make them cheaper",
+                capacity(overload)
+            );
+        }
         let failure = status.migration_trial.as_ref().and_then(|trial| trial.failure.as_ref());
         match (&status.snapshot_refusal, failure) {
             (Some(refusal), _) => format!("{self}; {refusal}"),
@@ -170,6 +180,14 @@ impl Warning {
             (None, None) => self.to_string(),
         }
     }
+}
+
+fn capacity(overload: &Overload) -> String {
+    let times = [("commands", overload.command_time), ("queries", overload.query_time)];
+    let rates = times
+        .into_iter()
+        .filter_map(|(calls, time)| Some(format!("{:.1} {calls}", time?.as_secs_f64().recip())));
+    format!("its state machine completes {} a second", Vec::from_iter(rates).join(" or "))
 }
 
 impl fmt::Display for Warning {
@@ -192,6 +210,7 @@ impl fmt::Display for Warning {
                 "host {host} has destroyed a group with this id, which may be another one; if you need the data, \
                  back it up and restore it under a new id; then destroy this id"
             ),
+            Warning::Overloaded => f.write_str("it is overloaded"),
             Warning::Behind => f.write_str("it has not caught up with its group yet"),
             Warning::Uncompared => {
                 f.write_str("it may be behind; the other hosts have not answered yet")
@@ -208,5 +227,27 @@ impl fmt::Display for Warning {
                 write!(f, "its follower on host {host} does not catch up; see the log")
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::testing::{Counter, TestCluster};
+
+    #[test]
+    fn overloaded_replica_is_ready_and_hides_no_other_warning() {
+        let mut status = TestCluster::start(1, Counter::default).node(NodeId(1)).status();
+        status.leader = Some(status.id);
+        let command_time = Some(Duration::from_millis(20));
+        status.overload = Some(Box::new(Overload { command_time, query_time: None }));
+        let health = Health::of(&status, Need::Unknown, |_| true);
+        assert_eq!(health.concern(), Some(Concern::Overloaded));
+        assert!(!health.delays_readiness && !health.is_suspect);
+        assert!(Warning::Overloaded.describe(&status).contains("50.0 commands a second"));
+        status.disk_full = true;
+        assert_eq!(Health::of(&status, Need::Unknown, |_| true).concern(), Some(Concern::DiskFull));
     }
 }

@@ -23,7 +23,7 @@ it. A replica needs `attention` if it does not run, knows no leader, or has anot
 that all groups share, and `room` the free space for it. The exit code is 2 if no host answers.
 
 With --check, exit code 0 means that all hosts answer, accept each other and are ready, that --cluster has every host with \
-replicas, and that no replica needs attention, except for a failed migration. You can then stop one host.")]
+replicas, and that no replica needs attention, except for a failed migration or an overload. You can then stop one host.")]
 pub(crate) struct HostsArgs {
     /// Exit with code 1 after a warning, or if a replica needs attention
     #[arg(long)]
@@ -66,7 +66,9 @@ pub(super) async fn hosts(HostsArgs { check, common }: HostsArgs) -> Result<(), 
     common.print(&format!("{text}\n{}", totals(&survey)), &survey.json(&findings))?;
     findings.iter().filter(|_| !common.json).for_each(|it| warn(&it.to_string()));
     // Only a rolling restart can resolve a failed migration, and that restart waits for this check.
-    match check && findings.iter().any(|it| it.kind != Kind::MigrationFails) {
+    // An overload may need a faster program too, and does not make it unsafe to stop a host.
+    let tolerated = [Kind::MigrationFails, Kind::Overloaded];
+    match check && findings.iter().any(|it| !tolerated.contains(&it.kind)) {
         true => Err(Failure::refused("the hosts need attention")),
         false => Ok(()),
     }

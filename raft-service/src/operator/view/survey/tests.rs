@@ -165,6 +165,9 @@ fn cause(kind: Kind, survey: &mut Survey) {
             survey.at(2).snapshot_refusal = Some(from_fields(json!(["Stock", "wrap it", null])));
         }
         Kind::SnapshotTooLong => survey.at(2).refused.snapshots_too_long = 1,
+        Kind::Overloaded => {
+            survey.at(1).overload = Some(from_fields(json!([[0, 20_000_000], null])))
+        }
         Kind::RefusesWork => {
             survey.earlier = Some(survey.at(3).clone());
             survey.at(3).refused.requests += 1;
@@ -226,6 +229,16 @@ fn page_status_and_members_show_each_finding() {
         let is_safe = finding.severity == Severity::Warning;
         assert_eq!(status::verdict(&survey).is_ok(), is_safe, "{findings:?}");
     }
+}
+
+#[test]
+fn overloaded_node_shows_its_capacity_and_passes_the_check() {
+    let mut survey = healthy(&template(), 3);
+    cause(Kind::Overloaded, &mut survey);
+    let rows: Value = status::printout(&survey, true).result.parse().unwrap();
+    assert_eq!(rows[0]["overload"], json!({ "command_seconds": 0.02, "query_seconds": null }));
+    assert!(rows[0]["warnings"].to_string().contains("50.0 commands a second"), "{rows}");
+    assert!(status::verdict(&survey).is_ok());
 }
 
 #[test]
