@@ -61,6 +61,8 @@ pub struct Options {
     pub snapshot_bytes_max: u64,
     /// The longest time that a proposal or a query waits at this node for its response. Default: 10
     /// s. A proposal that has timed out may still take effect.
+    ///
+    /// A busy leader may first hold a proposal outside its log, also for at most this time.
     pub request_timeout: Duration,
     /// How long the state machine of a leader may take for one entry before the leader transfers
     /// its leadership to another voter. Default: 5 s. A value below the election timeout has the
@@ -96,7 +98,7 @@ pub struct Options {
     /// host then sends one heartbeat round per interval.
     pub batch_delay_max: Duration,
     /// The size in bytes from which a command counts as large. Short commands may overtake large ones.
-    /// Default: `None`, which means that commands enter the log in the order of their arrival.
+    /// Default: `None`, which means that the commands of one caller enter the log in the order of their arrival.
     ///
     /// While short commands arrive, the leader appends large commands to the log in portions of about
     /// 512 KiB. Short commands then wait less, and large ones wait up to 200 ms more.

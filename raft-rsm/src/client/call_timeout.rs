@@ -70,6 +70,13 @@ impl Extension {
         recent.max(peak).max(self.after(timeouts.map_or(0, |(count, _)| count)))
     }
 
+    /// Forgets an old slow answer, so that a client which was idle since then leaves a frozen node quickly.
+    pub(super) fn expire(&self, now: Duration) {
+        if !self.is_idle.load(Ordering::Relaxed) {
+            lock(&self.evidence).peak.take_if(|(_, at)| now.saturating_sub(*at) > PEAK_KEPT_FOR);
+        }
+    }
+
     /// Returns the extension after this many timeouts in a row.
     pub(super) fn after(&self, timeouts: u32) -> Duration {
         let doublings = timeouts.saturating_sub(self.timeouts_ignored);

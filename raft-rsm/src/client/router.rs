@@ -228,6 +228,7 @@ impl Router {
                 lock(&self.cache).forget(node, &nodes);
             }
         });
+        self.extension.expire(now);
         let extension = self.extension.get().max(extension_min);
         let timeout = left.min(plan.call_timeout.saturating_add(extension));
         let outcome = self.calls.call(node, request, timeout).await;

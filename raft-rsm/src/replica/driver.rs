@@ -316,7 +316,7 @@ impl Driver {
         let must_poll = alert.is_woken || !lists.batch.completions.is_empty();
         let has_results = must_poll && self.poll_futures(cx, lists).is_ready();
         let may_release =
-            alert.is_woken && self.backpressure.as_ref().is_some_and(|it| it.holds_requests());
+            self.backpressure.as_mut().is_some_and(|it| mem::take(&mut it.may_have_room));
         let has_work = has_results
             || may_release
             || alert.is_due
@@ -336,8 +336,12 @@ impl Driver {
         let answered = self.answer_callers();
         self.duties.settle(&self.state, &mut self.callers)?;
         self.report_pending(has_requests || answered > 0);
-        let needs_visit =
-            has_reports || self.duties.are_due_at_once() || (has_work && self.has_futures());
+        let has_made_room =
+            answered > 0 && self.backpressure.as_mut().is_some_and(|it| it.note_answers());
+        let needs_visit = has_reports
+            || has_made_room
+            || self.duties.are_due_at_once()
+            || (has_work && self.has_futures());
         if needs_visit {
             cx.waker().wake_by_ref();
         } else if self.state.settings.has_many_replicas {

@@ -11,6 +11,8 @@
 //! at most once, and reports if it has not sent the request. The receiver never forwards a proposal again, so
 //! there are no loops. All work happens in the caller's future, and none in the driver.
 
+mod congestion;
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +24,7 @@ use futures::channel::oneshot;
 use futures::future::{Either, select};
 use raft_core::{NodeId, Term};
 
+use self::congestion::Congestion;
 use crate::Runtime;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{self, Failure, Forwarded, Origin};
@@ -50,6 +53,7 @@ pub(crate) struct Forwarder {
     pub(crate) connector: OnceLock<Weak<dyn Connector>>,
     /// The proposals in progress.
     load: Mutex<Load>,
+    congestion: Congestion,
     /// Whether the node is shutting down, and so accepts no further proposals.
     is_closed: AtomicBool,
     /// Whether this replica has warned of a response that a follower could not receive.
@@ -65,6 +69,7 @@ impl Forwarder {
         Forwarder {
             connector: OnceLock::new(),
             load: Mutex::default(),
+            congestion: Congestion::default(),
             is_closed: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
             request_timeout: options.request_timeout,
@@ -339,6 +344,7 @@ impl<T> Forward<'_, T> {
             self.handle.published.read(|status| status.configuration.member(leader)?.incarnation);
         let request = Forwarded::encode(incarnation, self.origin, self.version, &self.draft)
             .map_err(|error| ProposeError::Serialize { problem: error.to_string() })?;
+        let began_at = runtime.now();
         let call = connector.call(leader, request, timeout);
         let answer = match select(call, pin!(self.give_up(runtime, term))).await {
             Either::Left((Ok(answer), _)) => answer,
@@ -353,9 +359,8 @@ impl<T> Forward<'_, T> {
                         NotSent::TooLong => {
                             Miss::Failed(ProposeError::NotAdmitted { problem: reason })
                         }
-                        NotSent::TooManyConnections { .. }
-                        | NotSent::TooManyCalls
-                        | NotSent::Other => Miss::Retry,
+                        NotSent::TooManyCalls => self.lacks_room(began_at, timeout),
+                        NotSent::TooManyConnections { .. } | NotSent::Other => Miss::Retry,
                     },
                     CallError::MaybeSent { .. } => maybe(Uncertain::NoAnswer),
                 });
@@ -363,12 +368,24 @@ impl<T> Forward<'_, T> {
             Either::Right((why, _)) => return Err(maybe(why)),
         };
         match protocol::decode_response(&answer) {
-            Ok(Ok((version, body))) => self.read_result(version, body),
+            Ok(Ok((version, body))) => {
+                self.handle.forwarder.congestion.answered(runtime.now().saturating_sub(began_at));
+                self.read_result(version, body)
+            }
             // The leader's release or its transport does not support forwarding.
             Ok(Err(Failure::Unreadable { .. })) => Err(not_leader()),
             Ok(Err(failure)) => Err(error_of(failure).into()),
             Err(_) => Err(Miss::Unreadable),
         }
+    }
+
+    fn lacks_room(&self, now: Duration, left: Duration) -> Miss {
+        let Handle { forwarder, intake, .. } = self.handle;
+        if forwarder.congestion.may_wait(now, left.saturating_sub(forwarder.heartbeat_interval)) {
+            return Miss::Retry;
+        }
+        intake.count_refused_request();
+        Miss::Failed(ProposeError::Busy)
     }
 
     /// Completes when this node should no longer wait for the answer of the leader of `term`.

@@ -43,7 +43,8 @@ pub(crate) struct Baseline {
     /// Checksums of the responses, in the order of the log.
     pub(crate) checksums: Vec<Recorded>,
     /// The voters whose responses have differed from this node's, each with the latest index of a difference.
-    /// While there is any, the responses may not be repeatable, so no checksum counts as confirmed.
+    /// While there is any, the responses may not be repeatable, so no checksum counts as confirmed. The node
+    /// lists itself if a replay has differed from the first run.
     pub(crate) differing: BTreeMap<NodeId, LogIndex>,
     pub(crate) outvoted: Option<Outvoted>,
 }

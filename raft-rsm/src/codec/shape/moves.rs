@@ -185,10 +185,13 @@ fn is_reused<'s>(old: &Side<'_, 's>, from: &Label<'s>, new: &Side<'_, 's>, to: &
     if !is_replaced && old.keeps_field_within(from) && new.keeps_field_within(to) {
         return true;
     }
-    let names_show_rename = successor.is_some_and(|it| are_generations(from, it))
-        || predecessor.is_some_and(|it| are_generations(to, it));
     let alike = |a: &Label<'s>, b: &Label<'s>| likeness(old.form, a.part, new.form, b.part);
     let if_moved = alike(from, to);
+    let names_show_rename = successor.is_some_and(|it| {
+        are_generations(from, it) && alike(from, it) >= if_moved.min(Likeness::SameEncodings)
+    }) || predecessor.is_some_and(|it| {
+        are_generations(to, it) && alike(it, to) >= if_moved.min(Likeness::SameEncodings)
+    });
     let types_show_rename = is_replaced
         && successor.is_none_or(|it| alike(from, it) > if_moved)
         && predecessor.is_none_or(|it| alike(it, to) > if_moved);

@@ -30,8 +30,9 @@ impl Traceable {
     pub(in crate::codec) const UNKNOWN: Traceable = Traceable(|_| ());
 
     pub(in crate::codec) fn of<T: DeserializeOwned>() -> Traceable {
-        // A `Deserialize` may panic at made-up input, which must not end the process.
-        if cfg!(panic = "abort") {
+        // A `Deserialize` may panic at made-up input, which must not end the process. The library cannot see
+        // whether a panic hook does that, so the operator needs a switch.
+        if cfg!(panic = "abort") || std::env::var_os("NO_RAFT_SHAPES").is_some() {
             return Traceable::UNKNOWN;
         }
         Traceable(|probe| drop(probe.enter(PhantomData::<T>)))

@@ -117,7 +117,7 @@ pub(super) fn count_read(
     let mut metrics = lock(metrics);
     let timed = metrics.timed(Call::Query);
     timed.latencies.add(took);
-    timed.capacity.add(1, took / READERS_MAX.into());
+    timed.capacity.add(1, took / u32::from(READERS_MAX));
     if metrics.take_warning(Call::Query, took, now) {
         drop(metrics);
         warn_of_slow_call(Call::Query, index, 1, took);

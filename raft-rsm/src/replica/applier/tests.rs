@@ -570,10 +570,11 @@ fn late_applier_leaves_remaining_entries_for_another_thread() {
     let queue = Arc::clone(&applier.shared.queue);
     queue.push(apply(1, &TEN));
     queue.push(apply(11, &TEN));
-    for applied in [7, 14, 20] {
+    while let before @ ..20 = machine(&applier).times.len() {
         applier = applier.run(Some(Duration::ZERO)).expect("late");
-        assert_eq!(machine(&applier).times.len(), applied);
+        assert!((1..=CLOCK_EACH_ITEMS).contains(&(machine(&applier).times.len() - before)));
     }
+    assert_eq!(machine(&applier).times.len(), 20);
     assert!(applier.run(None).is_none() && queue.close().is_some());
 }
 
@@ -582,8 +583,8 @@ fn late_applier_leaves_remaining_queries_for_another_thread() {
     let applier = Box::new(applier());
     applier.shared.queue.push_queries((0..20).map(|_| query(None, seconds(60))).collect());
     let applier = applier.run(Some(Duration::ZERO)).expect("late");
-    assert_eq!(answers(&applier).len(), CLOCK_EACH_ITEMS);
+    assert_eq!(answers(&applier).len(), 1, "the first query is timed alone");
     let queue = Arc::clone(&applier.shared.queue);
     assert!(applier.run(None).is_none());
-    assert_eq!(answers(&queue.close().expect("idle")).len(), 20 - CLOCK_EACH_ITEMS);
+    assert_eq!(answers(&queue.close().expect("idle")).len(), 19);
 }

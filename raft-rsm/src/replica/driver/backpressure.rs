@@ -36,6 +36,8 @@ const FLUSH_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Backpressure {
     commands: Throttle<Proposal>,
     queries: Throttle<Query>,
+    /// Whether the machine has completed a request since the last round, while others wait.
+    pub(super) may_have_room: bool,
     /// The usual time from an append to its commit.
     commit_time: Duration,
     /// The entry whose commit is being timed, and the time of its append.
@@ -49,7 +51,13 @@ impl Backpressure {
         self.commands.len()
     }
 
-    pub(super) fn holds_requests(&self) -> bool {
+    /// The machine has completed requests. Returns whether a round must follow.
+    pub(super) fn note_answers(&mut self) -> bool {
+        self.may_have_room = self.holds_requests();
+        self.may_have_room
+    }
+
+    fn holds_requests(&self) -> bool {
         self.commands.len() + self.queries.len() > 0
     }
 
@@ -173,9 +181,7 @@ impl Driver {
     /// Returns how many of `wanted` commands may go to the core now.
     pub(super) fn room_for_commands(&mut self, wanted: usize) -> usize {
         let state = &self.state;
-        let completed = self.applying.queue.applied().max(state.applied);
-        let last = state.node.last().index;
-        let backlog = usize::try_from(last.0.saturating_sub(completed.0)).unwrap_or(usize::MAX);
+        let backlog = self.backlog();
         // The core then refuses each command, and names the next leader.
         let is_leaving =
             !state.leads() || state.node.transferring().is_some() || state.is_retiring();
@@ -215,39 +221,45 @@ impl Driver {
         proposal.respond.fail(ProposeError::Busy);
     }
 
-    fn release_commands(&mut self) {
+    fn refuse_late_commands(&mut self) {
         let now = self.state.now;
         while let Some(late) = self.pressure().commands.take_late(now) {
             self.refuse_command(late);
         }
+    }
+
+    fn release_commands(&mut self) {
+        self.refuse_late_commands();
         let room = self.room_for_commands(self.held_commands());
         self.append_held(room);
     }
 
-    /// Passes all waiting commands to the core, if the machine can apply them within [`FLUSH_MAX`].
+    /// Passes all waiting commands to the core, unless the machine would then need longer than [`FLUSH_MAX`]. An
+    /// unknown pace counts as fast, because a caller that proposes and then shuts down expects this order.
     pub(super) fn flush_commands(&mut self) {
         let held = self.held_commands();
-        if held == 0 {
-            return;
-        }
-        let time = self
-            .meter
-            .capacity(Call::Apply)
-            .pace()
-            .saturating_mul(u32::try_from(held).unwrap_or(u32::MAX));
-        if time <= FLUSH_MAX {
+        if held > 0 && held <= self.room_within(FLUSH_MAX) {
             self.append_held(held);
         }
     }
 
-    /// Like [`Driver::flush_commands`], before a shutdown. The only voter answers as many commands as it can,
-    /// because their callers have no other node.
+    /// Before a shutdown, the only voter takes as many commands as it can, because their callers have no other node.
     pub(super) fn flush_commands_of_sole_voter(&mut self) {
         if self.held_commands() > 0 && self.state.node.configuration().voters().len() == 1 {
-            let pace = self.meter.capacity(Call::Apply).pace();
-            let count = self.state.options.shutdown_timeout.as_nanos() / pace.as_nanos().max(1);
-            self.append_held(usize::try_from(count).unwrap_or(usize::MAX));
+            self.append_held(self.room_within(self.state.options.shutdown_timeout));
         }
+    }
+
+    fn room_within(&self, time: Duration) -> usize {
+        let count = time.as_nanos() / self.meter.capacity(Call::Apply).pace().as_nanos().max(1);
+        usize::try_from(count).unwrap_or(usize::MAX).saturating_sub(self.backlog())
+    }
+
+    /// Returns the number of entries that the machine has yet to apply.
+    fn backlog(&self) -> usize {
+        let completed = self.applying.queue.applied().max(self.state.applied);
+        usize::try_from(self.state.node.last().index.0.saturating_sub(completed.0))
+            .unwrap_or(usize::MAX)
     }
 
     fn append_held(&mut self, count: usize) {
@@ -258,22 +270,25 @@ impl Driver {
         for _ in 0..count {
             let Some(proposal) = self.pressure().commands.release() else { break };
             self.append(proposal);
+            self.refuse_late_commands();
         }
         self.time_commit_after(last);
     }
 }
 
 fn source_of(proposal: &Proposal) -> Source {
-    if let Some(connection) = proposal.respond.connection() {
-        return Source::Connection(connection);
+    let connection = proposal.respond.connection().map(Source::Connection);
+    let session = Payload::decode(proposal.draft.payload()).ok().and_then(|payload| {
+        let Content::InSession { request, .. } = payload.content else { return None };
+        Some(Source::Session(request.session))
+    });
+    match proposal.patience {
+        // A greedy client may have many sessions.
+        Patience::Client => connection.or(session),
+        // All callers at a node share its connection.
+        Patience::Forwarded | Patience::Local => session.or(connection),
     }
-    if proposal.patience == Patience::Client
-        && let Ok(Payload { content: Content::InSession { request, .. }, .. }) =
-            Payload::decode(proposal.draft.payload())
-    {
-        return Source::Session(request.session);
-    }
-    Source::Other
+    .unwrap_or(Source::Other)
 }
 
 /// Queries.

@@ -104,9 +104,10 @@ impl Proposals {
     }
 
     /// Adds the large commands that are due to the batch. Returns whether the driver must pass the batch to
-    /// the core now.
-    pub(super) fn release_large(&mut self, duties: &Duties, state: &State) -> bool {
-        let due = self.large.take_due(state.applied, state.node.last().index, state.now);
+    /// the core now. `held` commands have left the batch, but still wait for the state machine.
+    pub(super) fn release_large(&mut self, held: usize, duties: &Duties, state: &State) -> bool {
+        let last = LogIndex(state.node.last().index.0.saturating_add(held as u64));
+        let due = self.large.take_due(state.applied, last, state.now);
         let is_due = !due.is_empty();
         due.into_iter().for_each(|proposal| self.add_to_batch(proposal));
         is_due && duties.hold(state).is_none()

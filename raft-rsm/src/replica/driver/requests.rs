@@ -113,7 +113,7 @@ impl Driver {
             self.propose_batch();
         }
         if self.state.options.large_command_bytes.is_some()
-            && self.proposals.release_large(&self.duties, &self.state)
+            && self.proposals.release_large(self.held_commands(), &self.duties, &self.state)
         {
             self.propose_batch();
         }

@@ -30,6 +30,9 @@ const STEP_EACH: Duration = Duration::from_millis(200);
 /// The least time between two saves that change only checksums.
 const SAVE_EACH: Duration = Duration::from_secs(1);
 
+/// For this time after the restart of a member, a changed program is the likely cause if it is outvoted.
+const ROLLOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
 pub(super) struct Recording {
     /// Its `checksums` are updated only for a save.
     baseline: Baseline,
@@ -45,8 +48,9 @@ pub(super) struct Recording {
     applied_at_last_step: LogIndex,
     /// A voter that differs while this node accepts a change.
     tolerated: Option<Divergence>,
-    /// The members that have restarted while this node ran, and had not differed before.
-    restarted: Vec<NodeId>,
+    /// The members that have restarted while this node ran, and had not differed before, each with the end of its
+    /// [`ROLLOUT_MAX`].
+    restarted: Vec<(NodeId, Duration)>,
     /// Whether another step may have work.
     is_active: bool,
     step_at: Option<Duration>,
@@ -161,8 +165,8 @@ impl Recording {
 
     pub(super) fn peer_restarted(&mut self, peer: NodeId, state: &State) {
         if !self.baseline.differing.contains_key(&peer) {
-            self.restarted.retain(|id| *id != peer && state.is_member(*id));
-            self.restarted.push(peer);
+            self.restarted.retain(|(id, _)| *id != peer && state.is_member(*id));
+            self.restarted.push((peer, state.after(ROLLOUT_MAX)));
         }
     }
 
@@ -170,7 +174,7 @@ impl Recording {
     /// valid, so that this node refuses the same program. Any other member may be the last one with the previous
     /// program, or the majority may have agreed by chance. This node must then be able to start with other responses.
     fn peer_outvoted(&mut self, peer: NodeId, index: LogIndex, state: &State) {
-        if self.restarted.contains(&peer) {
+        if self.restarted.iter().any(|(id, until)| *id == peer && state.now < *until) {
             if self.baseline.differing.remove(&peer).is_some() {
                 self.save_soon();
             }
@@ -253,7 +257,12 @@ impl Recording {
         let is_trusted = self.baseline.outvoted.is_none();
         let replayed = self.confirmations.recorded().filter(|it| it.id.index > snapshot);
         self.baseline.checksums = replayed.filter(|it| it.is_confirmed || is_trusted).collect();
-        self.baseline.differing.retain(|_, index| next_reset(*index) > snapshot);
+        // After a replay that has differed, the voters may confirm a wrong program. The previous one must still start.
+        let own = state.node.id();
+        self.baseline.differing.extend(self.confirmations.differs_at.map(|index| (own, index)));
+        self.baseline
+            .differing
+            .retain(|id, index| snapshot < if *id == own { *index } else { next_reset(*index) });
         state.actions.push(Action::SaveBaseline(Box::new(self.baseline.clone())));
         self.is_unsaved = false;
         self.save_at = state.after(SAVE_EACH);

@@ -39,7 +39,6 @@ const ANSWER_TIME: Duration = Duration::from_millis(300);
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
     Connection(usize),
-    /// For a transport that does not show its connections.
     Session(SessionId),
     Other,
 }

@@ -102,6 +102,26 @@ fn voter_outvoted_after_its_restart_voids_no_confirmation() {
 }
 
 #[test]
+fn voter_outvoted_long_after_its_restart_counts_as_differing() {
+    let mut node = Recorder::with(Baseline::default());
+    node.recording.peer_restarted(NodeId(3), &node.state);
+    node.state.now += ROLLOUT_MAX;
+    node.outvotes_node_3();
+    assert!(node.settles().unwrap().differing.contains_key(&NodeId(3)));
+}
+
+#[test]
+fn differing_replay_keeps_the_way_back_until_a_snapshot() {
+    let checksums = vec![Recorded { checksum: 6, ..recorded(10, false) }];
+    let mut node = Recorder::with(Baseline { checksums, ..Baseline::default() });
+    node.compares(10, [7, 7]);
+    assert_eq!(program_check(node.settles().unwrap()).last_confirmed(), LogIndex::ZERO);
+    node.snapshot = LogIndex(10);
+    node.compares(11, [7, 7]);
+    assert_eq!(program_check(node.settles().unwrap()).last_confirmed(), LogIndex(11));
+}
+
+#[test]
 fn voter_outvoted_before_its_restart_counts_as_differing() {
     let mut node = Recorder::with(Baseline::default());
     node.outvotes_node_3();
