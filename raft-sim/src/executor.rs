@@ -4,9 +4,11 @@
 //! Time does not advance while a task is ready. When no task is ready, time jumps to the next
 //! timer, scheduled call or blocking work. Each task belongs to a process. A process can be killed
 //! between any two steps, paused and resumed. Blocking work, such as a write to a disk, is done in
-//! a single step, at the time at which it would end.
+//! a single step, at the time at which it would end. Only the work of a slow state machine takes
+//! several steps: see `slow_work.rs`.
 
 mod sleep;
+mod slow_work;
 mod tasks;
 
 use std::collections::BTreeMap;
@@ -19,6 +21,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 
 pub use self::sleep::Sleep;
+pub(crate) use self::slow_work::{Costs, end_if_killed};
 use self::tasks::{Ready, TaskId, Tasks};
 use crate::random::Random;
 
@@ -92,6 +95,9 @@ struct State {
     moment_began: Duration,
     /// The process and the name of the task or work that ran last.
     last_run: Option<(ProcessId, Arc<str>)>,
+    costs: Option<Costs>,
+    #[cfg(test)]
+    hides_costs: bool,
 }
 
 /// An action that is scheduled for a point in time.
@@ -132,6 +138,9 @@ impl Executor {
             steps_this_moment: 0,
             moment_began: Duration::ZERO,
             last_run: None,
+            costs: None,
+            #[cfg(test)]
+            hides_costs: false,
         };
         Executor { shared: Arc::new(Shared { state: Mutex::new(state), ready: Arc::default() }) }
     }
@@ -355,11 +364,13 @@ impl Executor {
             let tasks: Vec<_> = (0..state.processes.len())
                 .flat_map(|id| state.tasks.remove_all(ProcessId(id)))
                 .collect();
+            let mut parked = Vec::new();
             for process in &mut state.processes {
+                parked.append(&mut process.parked_work);
                 process.is_dead = true;
             }
             drop(state);
-            if due.is_empty() && tasks.is_empty() {
+            if due.is_empty() && tasks.is_empty() && parked.is_empty() {
                 return;
             }
         }

@@ -66,6 +66,7 @@
 //! | what a crash leaves on a disk | [`disk`] |
 //! | loss, delay and order of packets | [`network`] |
 //! | operations of clients, and the record of them | [`workload`], [`history`] |
+//! | slow state machines under too much load | `overload.rs` |
 //! | checkers, one in each file | [`checkers`] |
 //! | specifications of correct answers | [`model`] |
 //! | ranges of seeds, shrinking, the command line | `swarm.rs`, `shrink.rs`, [`cli`] |
@@ -96,6 +97,7 @@ mod names;
 mod nemesis;
 pub mod network;
 pub mod observed;
+mod overload;
 pub mod plan;
 pub mod random;
 pub mod recorder;

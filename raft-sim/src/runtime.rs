@@ -8,7 +8,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use raft_rsm::Runtime;
 
-use crate::executor::{Executor, ProcessId};
+use crate::executor::{Executor, ProcessId, end_if_killed};
+use crate::names::WorkKind;
 use crate::random::Random;
 
 /// The date at which each run begins, as the time since 1970.
@@ -85,6 +86,10 @@ impl Runtime for ProcessRuntime {
     }
 
     fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
+        let work = match WorkKind::of(name) {
+            WorkKind::Apply | WorkKind::Query => self.executor.chargeable(self.process, name, work),
+            WorkKind::Disk | WorkKind::Other => work,
+        };
         self.executor.work_after(self.process, name, (self.work_time)(name), work);
     }
 
@@ -93,6 +98,11 @@ impl Runtime for ProcessRuntime {
     }
 
     fn now(&self) -> Duration {
+        end_if_killed();
+        #[cfg(test)]
+        if self.executor.is_clock_hidden() {
+            return Duration::ZERO;
+        }
         self.clock.at(self.executor.now())
     }
 

@@ -5,6 +5,7 @@
 //! - `drive.rs`: runs the steps of the executor.
 //! - `fencing.rs`: work of the leader, and the check of its fencing numbers.
 //! - `limits.rs`: the limits within which the nodes must stay.
+//! - `overload.rs`: a cluster whose state machine is too slow for its callers.
 //! - `read_bursts.rs`: reads in quick succession.
 //! - `restores.rs`: backups, and the clusters that are restored from them.
 //! - `rollout.rs`: a cluster whose nodes restart with a changed state machine.
@@ -12,6 +13,7 @@
 mod drive;
 mod fencing;
 mod limits;
+mod overload;
 mod read_bursts;
 mod restores;
 mod rollout;
@@ -395,13 +397,16 @@ impl Settings {
         }
         let mut counts = workload.counts();
         counts.extend(subscribers.counts());
-        // A rollout tests only the library, so it would waste the time of a user's run.
-        let may_roll_out = run.cluster.program().is_built_in()
+        // A rollout and an overload test only the library, so they would waste the time of a user's run.
+        let tests_library = run.cluster.program().is_built_in()
             && self.bounds.draws_settings
             && checkers::NAMES.iter().all(|name| is_watching(name))
             && !run.recorder.is_violated();
-        if may_roll_out && let Some(rollout) = Rollout::draw(plan.seed, &self.bounds.faults) {
-            counts.extend(rollout.carry_out(&run, plan, &self.bounds.faults, trace));
+        if tests_library && let Some(rollout) = Rollout::draw(plan.seed, &self.bounds.faults) {
+            counts.extend(rollout.carry_out(&run, plan, &self.bounds.faults, trace.clone()));
+        }
+        if tests_library && !run.recorder.is_violated() {
+            overload::follow(&run, plan, &self.bounds.faults, trace);
         }
         counts.append(&mut shared.counts.lock().unwrap_or_else(PoisonError::into_inner));
         run.end(plan, undecided, counts)

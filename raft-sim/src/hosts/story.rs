@@ -4,6 +4,7 @@
 mod departure;
 mod mishaps;
 mod operations;
+mod overload;
 mod rollout;
 mod space;
 
@@ -21,6 +22,7 @@ use super::chain::{Chain, Checks};
 use super::{Counts, Setup, World, lock};
 use crate::Random;
 use crate::observed::{Features, Folder, ObservedMachine};
+use crate::overload::Tally;
 
 type Machine = ObservedMachine<Chain>;
 
@@ -68,6 +70,10 @@ fn add_machine(
     let random = world.random("machines");
     let installation = world.watch.installation(host);
     let options = options.machine(move |_| installation.machine());
+    let own_probe = probe.clone();
+    let options = options.machine(move |group| {
+        ObservedMachine::<Tally>::new(Arc::default(), own_probe.observer(group))
+    });
     options.machine(|_| Ballast::default()).machine(move |group| {
         let trap = probe.trap();
         let mut random = random.fork(&group.to_string());
@@ -97,7 +103,7 @@ fn add_machine(
 }
 
 struct Story<'a> {
-    world: &'a World,
+    world: &'a Arc<World>,
     checks: &'a Checks,
     client: HostClient,
     /// The groups that the operator has destroyed because they lost their majority during their creation.
@@ -135,6 +141,11 @@ impl Story<'_> {
         self.place_all(&groups).await;
         world.await_no_messages(&groups).await;
         self.outages(&groups, random).await;
+        if overload::is_drawn(world) {
+            overload::run(Arc::clone(world)).await;
+            world.settle(&groups, &[]).await;
+            self.place_all(&groups).await;
+        }
         world.round_of_faults(random).await;
         world.await_disks().await;
         world.settle(&groups, &[]).await;

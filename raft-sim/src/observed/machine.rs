@@ -176,9 +176,11 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
         self.report_restart(self.folder.as_ref()?.last());
         let reader = self.folder.as_ref()?.reader(&mut self.machine())?;
         let ledger = Arc::clone(&self.observer.ledger);
+        let executor = self.observer.executor.clone();
         // The reader gets zero instead of the node's estimate of the log time, because the model that checks
         // the answers cannot know that estimate.
         Some(Arc::new(move |query, _| {
+            executor.charge(|costs| costs.query);
             ledger.count("queries from read views");
             // `begin` has nothing to do: no database commit can run during this call, so the reader sees the
             // state at the index that `pin` records.
@@ -249,6 +251,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn apply(&mut self, context: &Context, command: M::Command) -> M::Response {
+        self.observer.executor.charge(|costs| costs.command);
         // The digest covers the command in the encoding that the client has sent.
         let digest = Digest::of(&encode_command(&command).unwrap_or_default());
         let ledger = &self.observer.ledger;
@@ -321,6 +324,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn query(&self, query: M::Query) -> M::Answer {
+        self.observer.executor.charge(|costs| costs.query);
         self.machine().query(query)
     }
 

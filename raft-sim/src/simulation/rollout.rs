@@ -38,7 +38,7 @@ use crate::workload::Factory;
 const SHARE: f64 = 0.3;
 
 /// How long the faults last, both before and during the change.
-const FAULTS_LAST: Duration = Duration::from_secs(6);
+pub(super) const FAULTS_LAST: Duration = Duration::from_secs(6);
 
 /// After this time without commands, each member has stored a confirmed checksum of the last command.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
@@ -102,8 +102,8 @@ impl Rollout {
         guard: &Guard,
         trace: Option<TraceTo>,
     ) -> Result<Report, Failure> {
-        let earlier = self.some_faults(first);
-        let later = self.some_faults(first);
+        let earlier = some_faults(first, &mut self.random);
+        let later = some_faults(first, &mut self.random);
         let seed = self.random.next();
         let plan = Plan { seed, duration: FAULTS_LAST, faults: earlier, ..first.clone() };
         let checkers: Vec<Box<dyn Checker>> = vec![
@@ -137,18 +137,17 @@ impl Rollout {
         run.drive(story.boxed(), OVERTIME_MAX, &|| "a command gets no answer".to_owned());
         run.end(&plan, None, BTreeMap::new())
     }
+}
 
-    /// Returns the faults of a random period of `plan`.
-    fn some_faults(&mut self, plan: &Plan) -> Vec<Planned> {
-        let from =
-            self.random.duration(&(Duration::ZERO..plan.duration.saturating_sub(FAULTS_LAST)));
-        let moved = |planned: &Planned| {
-            let at = planned.at.checked_sub(from)?;
-            let lasts = planned.lasts.min(FAULTS_LAST.checked_sub(at)?);
-            Some(Planned { at, lasts, ..planned.clone() })
-        };
-        plan.faults.iter().filter_map(moved).collect()
-    }
+/// Returns the faults of a random period of `plan`.
+pub(super) fn some_faults(plan: &Plan, random: &mut Random) -> Vec<Planned> {
+    let from = random.duration(&(Duration::ZERO..plan.duration.saturating_sub(FAULTS_LAST)));
+    let moved = |planned: &Planned| {
+        let at = planned.at.checked_sub(from)?;
+        let lasts = planned.lasts.min(FAULTS_LAST.checked_sub(at)?);
+        Some(Planned { at, lasts, ..planned.clone() })
+    };
+    plan.faults.iter().filter_map(moved).collect()
 }
 
 struct Story {

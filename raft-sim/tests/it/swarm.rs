@@ -10,7 +10,8 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, Summary, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 54] = [
+const KINDS: [&str; 55] = [
+    "overload",
     "changed machine",
     "slow leader",
     "slow link",

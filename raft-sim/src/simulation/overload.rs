@@ -1,0 +1,146 @@
+//! Runs an [`Overload`] on a second cluster, with the settings and some faults of the seed's plan.
+//!
+//! The run is separate because the linearizability checker cannot search hundreds of concurrent requests, and
+//! because the other liveness checks assume that a cluster without faults refuses nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, join};
+use raft_rsm::{ClientOptions, Options, ProposeError, Status};
+
+use super::rollout::{FAULTS_LAST, some_faults};
+use super::{Failure, OVERTIME_MAX, RECOVERED_WITHIN, Run};
+use crate::checkers::{
+    Checker, Durability, ElectionSafety, ExactlyOnce, LEADER_WITHIN, LeaderAppendOnly,
+    LeaderCompleteness, LogMatching, StateMachineSafety,
+};
+use crate::cluster::{Cluster, Deduplication, NodeSetup};
+use crate::event::Event;
+use crate::executor::Executor;
+use crate::faults::Faults;
+use crate::overload::{Load, OVERLOAD, Overload, Replicas, Tally};
+use crate::plan::Plan;
+use crate::random::Random;
+use crate::recorder::TraceTo;
+use crate::report::Report;
+use crate::workload::Factory;
+
+/// The share of the runs that are followed by an overload.
+const SHARE: f64 = 0.1;
+
+/// Runs an overload after `first`, if the seed draws one, and reports a violation to `first`. A stall is the pause
+/// of a machine, so an overload needs [`Faults::pauses`].
+pub(super) fn follow(first: &Run, plan: &Plan, faults: &Faults, trace: Option<TraceTo>) {
+    if !faults.pauses || !Random::new(plan.seed).fork("has overload").chance(SHARE) {
+        return;
+    }
+    match run(plan, faults, trace, |_| ()) {
+        Ok(report) => {
+            let what = format!("digest {}", report.digest);
+            first.cluster.emit(Event::Fault { kind: OVERLOAD, what });
+            first.cluster.emit(Event::FaultEnded { kind: OVERLOAD });
+        }
+        Err(Failure::Violated(found)) => {
+            let problem = format!("the overload after the run: {}", found.violation.problem);
+            first.violate(&found.violation.checker, problem);
+        }
+        Err(Failure::Plan(error)) => first.violate(OVERLOAD, error.to_string()),
+    }
+}
+
+fn run(
+    first: &Plan,
+    faults: &Faults,
+    trace: Option<TraceTo>,
+    plant: fn(&Executor),
+) -> Result<Report, Failure> {
+    let mut random = Random::new(first.seed).fork(OVERLOAD);
+    let overload = Overload::draw(&mut random);
+    let planned = some_faults(first, &mut random);
+    let mut plan = Plan {
+        seed: random.next(),
+        duration: FAULTS_LAST,
+        faults: planned.clone(),
+        ..first.clone()
+    };
+    plan.setups.iter_mut().for_each(remember_names);
+    let checkers: Vec<Box<dyn Checker>> = vec![
+        Box::new(ElectionSafety::default()),
+        Box::new(LeaderAppendOnly::default()),
+        Box::new(LogMatching::default()),
+        Box::new(LeaderCompleteness),
+        Box::new(StateMachineSafety::default()),
+        Box::new(Durability::default()),
+        Box::new(ExactlyOnce::default()),
+    ];
+    let trace =
+        trace.map(|trace| -> TraceTo { Arc::new(move |line| trace(&format!("overload: {line}"))) });
+    let program: Factory<Tally> = Arc::new(Tally::default);
+    let run = Run::new(&plan, checkers, Arc::new(program), trace, None);
+    plant(&run.executor);
+    let cluster = run.cluster.clone();
+    cluster.draw_databases();
+    cluster.draw_own_storages();
+    cluster.draw_priorities();
+    let nemesis = run.nemesis(&plan);
+    if faults.bit_rot {
+        cluster.begin_rot();
+    }
+    if faults.old_copies {
+        nemesis.restore_old_copies(random.fork("old copies"), FAULTS_LAST);
+    }
+    let recorder = Arc::clone(&run.recorder);
+    let story = async move {
+        cluster.start_all();
+        let faults = async {
+            join(nemesis.schedule(&planned, FAULTS_LAST), cluster.sleep(FAULTS_LAST)).await;
+            nemesis.heal().await;
+            nemesis.shut_down_others(LEADER_WITHIN).await;
+            nemesis.recover(RECOVERED_WITHIN).await;
+        };
+        let load = load_on(&Cluster::of(cluster.clone()));
+        if let Err(problem) = overload.run(&load, random, faults.boxed()).await {
+            recorder.violate(cluster.now(), OVERLOAD, format!("{problem}; {overload:?}"));
+        }
+    };
+    run.drive(story.boxed(), OVERTIME_MAX, &|| "a request does not end".to_owned());
+    run.end(&plan, None, BTreeMap::new())
+}
+
+/// Restores the default limits for idempotency keys, because a command whose key is forgotten may be applied twice.
+fn remember_names(NodeSetup { options, .. }: &mut NodeSetup) {
+    let default = Options::new(options.core.id);
+    options.name_age_max = default.name_age_max;
+    options.names_max = default.names_max;
+    options.name_bytes_max = default.name_bytes_max;
+}
+
+fn load_on(cluster: &Cluster<Tally>) -> Load {
+    let client = cluster.client(0, ClientOptions::default());
+    Load::new(cluster.executor().clone(), Arc::new(cluster.clone()), client)
+}
+
+impl Replicas for Cluster<Tally> {
+    fn leader_status(&self) -> Option<Status> {
+        self.status(self.leader()?)
+    }
+
+    fn propose_at_leader(&self, command: u64) -> BoxFuture<'_, Result<u64, ProposeError>> {
+        Box::pin(
+            async move { self.propose(self.leader().ok_or(ProposeError::Stopped)?, command).await },
+        )
+    }
+
+    fn propose_at_any(&self, command: u64) -> BoxFuture<'_, Result<u64, ProposeError>> {
+        let members =
+            |leader: Status| leader.configuration.members().iter().map(|it| it.id).collect();
+        let ids = self.leader_status().map_or_else(|| self.ids(), members);
+        let id = *Random::new(command).choose(&ids);
+        Box::pin(async move { self.forward(id, &Deduplication::None, command).await })
+    }
+}
+
+#[cfg(test)]
+mod tests;
