@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use crate::deduplication::nanos;
+
 /// The work that may wait for the machine. Every read and every tick entry waits behind this work.
 const BACKLOG: Duration = Duration::from_millis(100);
 
@@ -15,6 +17,8 @@ const PERIOD_CALLS: u32 = 1024;
 
 /// The backlog may have this many times the calls that the machine has recently completed in [`BACKLOG`].
 const GROWTH: u32 = 4;
+/// Until the machine has been busy for its first [`BACKLOG`], the growth is up to this many times as fast.
+const HEAD_START_MAX: u128 = 8;
 
 /// The machine needs one call to work on, and the next one ready.
 pub(crate) const WINDOW_MIN: usize = 2;
@@ -22,12 +26,15 @@ pub(crate) const WINDOW_MIN: usize = 2;
 #[derive(Copy, Clone, Debug, Default)]
 struct Sum {
     calls: u32,
-    busy: Duration,
+    busy_nanos: u64,
 }
 
 impl Sum {
     fn plus(self, other: Sum) -> Sum {
-        Sum { calls: self.calls.saturating_add(other.calls), busy: self.busy + other.busy }
+        Sum {
+            calls: self.calls.saturating_add(other.calls),
+            busy_nanos: self.busy_nanos + other.busy_nanos,
+        }
     }
 }
 
@@ -44,24 +51,24 @@ impl Capacity {
     /// Records that the machine was busy for `took`, and has completed `calls` in that time.
     pub(crate) fn add(&mut self, calls: u32, took: Duration) {
         // A stall says little about the next calls.
-        let sample = Sum { calls, busy: took.min(PERIOD) };
+        let sample = Sum { calls, busy_nanos: nanos(took.min(PERIOD)) };
         self.period = self.period.plus(sample);
-        if self.period.busy >= PERIOD || self.period.calls >= PERIOD_CALLS {
+        if self.period.busy_nanos >= nanos(PERIOD) || self.period.calls >= PERIOD_CALLS {
             // A period with one slow call must not displace all the quick calls before it.
-            let Sum { calls, busy } = self.previous_period;
-            self.previous_period =
-                std::mem::take(&mut self.period).plus(Sum { calls: calls / 8, busy: busy / 8 });
+            let Sum { calls, busy_nanos } = self.previous_period;
+            self.previous_period = std::mem::take(&mut self.period)
+                .plus(Sum { calls: calls / 8, busy_nanos: busy_nanos / 8 });
         }
         self.latest = self.latest.plus(sample);
-        if self.latest.busy >= BACKLOG {
+        if self.latest.busy_nanos >= nanos(BACKLOG) {
             self.previous_calls = std::mem::take(&mut self.latest).calls;
         }
     }
 
     /// Returns the mean time of a call, or zero before the first call.
     pub(crate) fn pace(&self) -> Duration {
-        let Sum { calls, busy } = self.period.plus(self.previous_period);
-        busy.checked_div(calls).unwrap_or_default()
+        let Sum { calls, busy_nanos } = self.period.plus(self.previous_period);
+        Duration::from_nanos(busy_nanos.checked_div(calls.into()).unwrap_or(0))
     }
 
     /// Returns how many calls may be on their way to the machine, or wait for it. `delay` is the time that a call
@@ -69,7 +76,9 @@ impl Capacity {
     pub(crate) fn window(&self, delay: Duration) -> usize {
         let time = BACKLOG.saturating_add(delay).as_nanos();
         let shown = u128::from(self.latest.calls.max(self.previous_calls)) + 1;
-        let by_latest = u128::from(GROWTH) * shown * time / BACKLOG.as_nanos();
+        // A new machine has no earlier pace to correct, and each step costs its callers a round trip.
+        let head_start = if self.previous_calls == 0 { shown.min(HEAD_START_MAX) } else { 1 };
+        let by_latest = u128::from(GROWTH) * head_start * shown * time / BACKLOG.as_nanos();
         let by_mean = time.checked_div(self.pace().as_nanos()).unwrap_or(u128::MAX);
         usize::try_from(by_latest.min(by_mean)).unwrap_or(usize::MAX).saturating_add(WINDOW_MIN)
     }
@@ -95,7 +104,7 @@ mod tests {
 
     #[test]
     fn window_begins_small_and_grows_with_completed_calls() {
-        assert_eq!([0, 6, 36].map(|count| window(&[(count, MS / 1000)])), [6, 30, 150]);
+        assert_eq!([0, 6, 36].map(|count| window(&[(count, MS / 1000)])), [6, 198, 1186]);
     }
 
     #[test]

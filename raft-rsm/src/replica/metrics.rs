@@ -134,9 +134,9 @@ const BOUNDS_MICROS: [u64; 16] = [
 /// A histogram of durations, with buckets from 0.1 ms to 10 s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Latencies {
-    /// The number of durations in each bucket. The counts are not cumulative.
-    counts: [u64; BOUNDS_MICROS.len()],
-    count: u64,
+    /// The number of durations in each bucket. The counts are not cumulative, and a further bucket holds the
+    /// durations above the last bound. The list ends at the highest bucket in use, so that a replica stays small.
+    counts: Box<[u64]>,
     sum: Duration,
 }
 
@@ -148,17 +148,22 @@ impl Latencies {
 
     pub(crate) fn add_times(&mut self, took: Duration, times: u32) {
         let bucket = BOUNDS_MICROS.iter().position(|bound| took <= Duration::from_micros(*bound));
-        if let Some(bucket) = bucket {
-            self.counts[bucket] += u64::from(times);
+        let bucket = bucket.unwrap_or(BOUNDS_MICROS.len());
+        if bucket >= self.counts.len() {
+            self.counts = self.all_counts().take(bucket + 1).collect();
         }
-        self.count += u64::from(times);
+        self.counts[bucket] += u64::from(times);
         self.sum = self.sum.saturating_add(took.saturating_mul(times));
+    }
+
+    fn all_counts(&self) -> impl Iterator<Item = u64> {
+        self.counts.iter().copied().chain(std::iter::repeat(0))
     }
 
     /// Returns a pair for each bucket, in ascending order: the bucket's upper bound, and the number of all
     /// durations that are at most this bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
-        BOUNDS_MICROS.into_iter().zip(self.counts).scan(0, |total, (bound, count)| {
+        BOUNDS_MICROS.into_iter().zip(self.all_counts()).scan(0, |total, (bound, count)| {
             *total += count;
             Some((Duration::from_micros(bound), *total))
         })
@@ -167,7 +172,7 @@ impl Latencies {
     /// Returns the number of all durations, including those above the last bound.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.count
+        self.counts.iter().sum()
     }
 
     /// Returns the sum of all durations.

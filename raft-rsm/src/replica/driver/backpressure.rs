@@ -330,8 +330,7 @@ impl Driver {
         let source =
             self.callers.queries.connection_of(query.id).map_or(Source::Other, Source::Connection);
         let (patience, arrived_at) = match query.form {
-            // The refusal must come before the query's own deadline.
-            Form::Value => (Patience::Forwarded, query.arrived_at),
+            Form::Value => (Patience::Local, query.arrived_at),
             Form::Encoded(_) => (Patience::Client, self.state.now),
         };
         // The intake limits the bytes of all unanswered queries.
@@ -350,7 +349,10 @@ impl Driver {
     fn release_queries(&mut self) {
         let now = self.state.now;
         while let Some(late) = self.pressure().queries.take_late(now) {
-            self.refuse_query(late);
+            // At its deadline, a query times out like any other.
+            if now < late.deadline {
+                self.refuse_query(late);
+            }
         }
         let held = self.pressure().queries.len();
         let room = if held == 0 { 0 } else { self.room_for_queries(held) };

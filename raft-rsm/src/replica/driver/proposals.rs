@@ -45,7 +45,8 @@ pub(super) struct Proposals {
     release_at: Duration,
     /// The last index of each recent batch that may be uncommitted, oldest first.
     batch_ends: VecDeque<LogIndex>,
-    large: LargeCommands<Proposal>,
+    /// `None` unless `Options::large_command_bytes` is set.
+    large: Option<Box<LargeCommands<Proposal>>>,
     unused: UnusedBytes,
     /// How many bytes the last popped proposal occupied in a shared buffer.
     shared_bytes: usize,
@@ -53,7 +54,7 @@ pub(super) struct Proposals {
 
 impl Proposals {
     pub(super) fn len(&self) -> usize {
-        self.batch.len() + self.large.len()
+        self.batch.len() + self.large.as_ref().map_or(0, |large| large.len())
     }
 
     pub(super) fn push(
@@ -73,9 +74,9 @@ impl Proposals {
             }
         } else if let Some(large_bytes) = state.options.large_command_bytes {
             if bytes >= large_bytes {
-                return self.large.push(proposal, bytes, state.now);
+                return self.large.get_or_insert_default().push(proposal, bytes, state.now);
             }
-            self.large.short_arrived(state.now);
+            self.large.get_or_insert_default().short_arrived(state.now);
         }
         self.add_to_batch(proposal);
     }
@@ -107,7 +108,7 @@ impl Proposals {
     /// the core now. `held` commands have left the batch, but still wait for the state machine.
     pub(super) fn release_large(&mut self, held: usize, duties: &Duties, state: &State) -> bool {
         let last = LogIndex(state.node.last().index.0.saturating_add(held as u64));
-        let due = self.large.take_due(state.applied, last, state.now);
+        let due = self.large.get_or_insert_default().take_due(state.applied, last, state.now);
         let is_due = !due.is_empty();
         due.into_iter().for_each(|proposal| self.add_to_batch(proposal));
         is_due && duties.hold(state).is_none()
@@ -115,8 +116,12 @@ impl Proposals {
 
     /// Adds all large commands to the batch. Returns whether the driver may pass the batch to the core.
     pub(super) fn release_all(&mut self, duties: &Duties, state: &State) -> bool {
-        self.large.take_all().into_iter().for_each(|proposal| self.add_to_batch(proposal));
+        self.take_large().into_iter().for_each(|proposal| self.add_to_batch(proposal));
         duties.hold(state).is_none()
+    }
+
+    fn take_large(&mut self) -> Vec<Proposal> {
+        self.large.as_mut().map(|large| large.take_all()).unwrap_or_default()
     }
 
     /// Returns the next proposal of the batch. The caller must then report to [`Proposals::count`] whether
@@ -172,7 +177,8 @@ impl Proposals {
     }
 
     pub(super) fn next_deadline(&self, duties: &Duties, state: &State) -> Duration {
-        self.batch_deadline(duties, state).min(self.large.next_deadline())
+        let large_at = self.large.as_ref().map_or(Duration::MAX, |large| large.next_deadline());
+        self.batch_deadline(duties, state).min(large_at)
     }
 
     pub(super) fn shrink(&mut self) {
@@ -181,7 +187,8 @@ impl Proposals {
     }
 
     pub(super) fn stop(&mut self) {
-        for Proposal { respond, .. } in self.batch.drain(..).chain(self.large.take_all()) {
+        let large = self.take_large();
+        for Proposal { respond, .. } in self.batch.drain(..).chain(large) {
             respond.fail(ProposeError::Stopped);
         }
     }
