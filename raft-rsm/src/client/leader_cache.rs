@@ -119,6 +119,13 @@ impl LeaderCache {
         self.preferred.take_if(|preferred| *preferred == node);
     }
 
+    /// Makes queries start at another node, unless `node` is the preferred leader, or they have left it already.
+    pub(super) fn leave_reader(&mut self, node: NodeId, nodes: &[NodeId]) {
+        if self.reader.is_none_or(|reader| reader == node) {
+            self.reader = following(node, nodes);
+        }
+    }
+
     /// Makes the next operation start at a node other than `node`.
     pub(super) fn forget(&mut self, node: NodeId, nodes: &[NodeId]) {
         self.avoid(node);

@@ -246,7 +246,7 @@ impl Router {
         if !is_answered {
             return self.failed(node, outcome);
         }
-        self.answered(plan.required, node, now);
+        self.answered(plan.required, node, now, took);
         if let Some(throttle) = self.active_throttle(plan) {
             throttle.served(now, took);
         }
@@ -465,11 +465,17 @@ impl Router {
         }
     }
 
-    /// Records that `node` has carried out a request, so that the next operation starts there.
-    fn answered(&self, required: RequiredNode, node: NodeId, now: Duration) {
+    /// Records that `node` has carried out a request, so that the next operation usually starts there.
+    fn answered(&self, required: RequiredNode, node: NodeId, now: Duration, took: Duration) {
         let wants_to_learn = self.connector.wants_to_learn();
+        // Otherwise the extended time limit would keep all queries at a follower that lags by seconds.
+        let is_slow_reader = required != RequiredNode::Leader && took > self.options.call_timeout;
+        let others = is_slow_reader.then(|| self.members());
         let mut cache = lock(&self.cache);
-        cache.remember(required, node);
+        match others {
+            Some(nodes) => cache.leave_reader(node, &nodes),
+            None => cache.remember(required, node),
+        }
         cache.tls_refusal = None;
         cache.last_failure = None;
         let begins_to_stay = required != RequiredNode::AnyNode && !cache.stays;

@@ -328,6 +328,18 @@ async fn slow_query_succeeds_but_query_at_keeps_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn queries_leave_a_node_that_answers_slowly() {
+    let model = model(1500 * MS);
+    let client = connect(&model, 0);
+    client.query(&()).await.unwrap();
+    lock(&model).work.clear();
+    for _ in 0..2 {
+        client.query(&()).await.unwrap();
+    }
+    assert_eq!(lock(&model).work.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_frozen_node_costs_one_call_timeout() {
     let model = model(MS);
     let client = connect(&model, 0);
