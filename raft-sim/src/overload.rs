@@ -39,6 +39,8 @@ pub(crate) struct Overload {
     /// The rate of the requests, as a multiple of the machine's capacity.
     factor: u32,
     paths: Vec<Path>,
+    /// A command's share of the time that the simulator charges for each batch. It lowers the capacity too.
+    pub(crate) batch_share: Duration,
 }
 
 impl Overload {
@@ -50,7 +52,12 @@ impl Overload {
         paths.extend(random.chance(0.3).then_some(Path::Query));
         let costs =
             Costs { command, query: command / *random.choose(&[1, 1, 4]), ..Costs::default() };
-        Overload { costs, factor: *random.choose(&[2, 2, 3, 3, 10]), paths }
+        Overload {
+            costs,
+            factor: *random.choose(&[2, 2, 3, 3, 10]),
+            paths,
+            batch_share: Duration::ZERO,
+        }
     }
 
     /// `faults` must inject the other faults, and end them.
@@ -107,7 +114,7 @@ impl Overload {
         let commands = load.commands(Outcome::Answered, since);
         let queries = load.answered_queries(since);
         let in_doubt = load.commands(Outcome::InDoubt, since);
-        let for_commands = self.costs.command * commands;
+        let for_commands = (self.costs.command + self.batch_share) * commands;
         let is_busy = for_commands + self.costs.query * queries >= PERIOD * 4 / 5;
         let is_fair =
             for_commands >= PERIOD / 4 && (queries > 0 || !self.paths.contains(&Path::Query));

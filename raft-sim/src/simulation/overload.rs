@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, join};
@@ -57,7 +58,8 @@ fn run(
     plant: fn(&Executor),
 ) -> Result<Report, Failure> {
     let mut random = Random::new(first.seed).fork(OVERLOAD);
-    let overload = Overload::draw(&mut random);
+    let mut overload = Overload::draw(&mut random);
+    overload.batch_share = first.setups.iter().map(batch_share).max().unwrap_or_default();
     let planned = some_faults(first, &mut random);
     let mut plan = Plan {
         seed: random.next(),
@@ -107,6 +109,15 @@ fn run(
     };
     run.drive(story.boxed(), OVERTIME_MAX, &|| "a request does not end".to_owned());
     run.end(&plan, None, BTreeMap::new())
+}
+
+/// Returns the mean time of a batch, divided among as many entries as the node's limits allow in it.
+fn batch_share(setup: &NodeSetup) -> Duration {
+    /// About the cost of a named command's entry.
+    const ENTRY_BYTES: usize = 128;
+    let limits = &setup.options.core.limits;
+    let entries = limits.applying_entries_max.min(limits.applying_bytes_max / ENTRY_BYTES).max(1);
+    (setup.apply_time.start + setup.apply_time.end) / 2 / u32::try_from(entries).unwrap_or(u32::MAX)
 }
 
 /// Restores the default limits for idempotency keys, because a command whose key is forgotten may be applied twice.
