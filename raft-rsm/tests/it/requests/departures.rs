@@ -162,10 +162,10 @@ fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
     block_on(site.leader().change_membership(MembershipChange::Remove(follower.status().id)))
         .unwrap();
     let removed = block_on(changes.by_ref().filter(|it| ready(it.is_removed())).next()).unwrap();
-    assert!(removed.leader.is_some());
+    // A host deletes a removed replica, and may have done so already. A stopped replica names no leader.
+    assert!(removed.leader.is_some() || (kind == Kind::Hosts && !removed.running), "{removed:?}");
     block_on(site.leader().propose(())).unwrap();
     let error = block_on(follower.query(())).unwrap_err();
-    // A host deletes a removed replica, and may have done so already.
     let is_deleted = kind == Kind::Hosts && error == QueryError::Stopped;
     assert!(is_deleted || error == QueryError::NotLeader { leader: None }, "{error}");
 }

@@ -207,7 +207,10 @@ fn idle_node_stops_when_its_directory_is_deleted() {
         let machine = Counter::default();
         let raft = Raft::start(Options::new(NodeId(1)), machine, storage, transport, runtime);
         let raft = raft.await.unwrap();
-        fs::remove_dir_all(dir.path()).unwrap();
+        // The node may create its baseline during the removal.
+        while let Err(error) = fs::remove_dir_all(dir.path()) {
+            assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty);
+        }
         let reason = raft.stopped().await;
         assert!(matches!(reason, StopReason::Storage { .. }), "{reason}");
         assert!(raft.propose(Command::Inc).await.is_err() && !raft.status().running);
