@@ -1,0 +1,3 @@
+//! Measures the snapshots of a large state, and the restart of a slow state machine.
+
+fn main() {}
