@@ -1,0 +1,3 @@
+//! MapReduce.
+
+fn main() {}
