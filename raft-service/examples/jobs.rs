@@ -18,23 +18,26 @@
 //! ```
 
 use std::io::{self, Read};
-use std::{collections::BTreeMap, error::Error, process::ExitCode, sync::Arc, time::Duration};
+use std::{error::Error, process::ExitCode, sync::Arc, time::Duration};
 
 use futures::future::{TryFuture, TryFutureExt, join_all};
+use imbl::{OrdMap, OrdSet};
 use raft_rsm::{Admission, Context, Leadership, LogIndex, ProposeError, Raft};
 use raft_rsm::{SnapshotView, StateMachine, with_causes};
 use raft_service::{Failure, Node, Service};
 use reqwest::{Client, Url, redirect::Policy};
 use serde::{Deserialize, Serialize};
 
-/// The leader scans all jobs. For a higher limit, also keep them sorted by `call_at`.
 const JOBS_MAX: usize = 10_000;
 const CALLS_INFLIGHT_MAX: usize = 16;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Queue {
-    jobs: BTreeMap<u64, Job>,
+    jobs: OrdMap<u64, Job>,
+    /// The `call_at` and the id of each job, so that no query scans them. `restore` rebuilds this.
+    #[serde(skip)]
+    calls: OrdSet<(Duration, u64)>,
     /// The log time of the latest entry.
     now: Duration,
 }
@@ -79,13 +82,20 @@ impl StateMachine for Queue {
             Command::Add(body) => {
                 let id = context.index.0;
                 self.jobs.insert(id, Job { id, body: body.into(), failures: 0, call_at: self.now });
+                self.calls.insert((self.now, id));
                 Ok(id)
             }
-            Command::Remove(id) => Ok(self.jobs.remove(&id).ok_or("there is no such job")?.id),
+            Command::Remove(id) => {
+                let job = self.jobs.remove(&id).ok_or("there is no such job")?;
+                self.calls.remove(&(job.call_at, id));
+                Ok(id)
+            }
             Command::Postpone(id) => {
                 let job = self.jobs.get_mut(&id).ok_or("there is no such job")?;
+                self.calls.remove(&(job.call_at, id));
                 job.call_at = self.now + Duration::from_secs(1 << job.failures.min(6));
                 job.failures = job.failures.saturating_add(1);
+                self.calls.insert((job.call_at, id));
                 Ok(id)
             }
         }
@@ -96,7 +106,7 @@ impl StateMachine for Queue {
     }
 
     fn due(&self) -> Option<Duration> {
-        self.jobs.values().map(|job| job.call_at).filter(|at| *at > self.now).min()
+        self.calls.range((self.now, u64::MAX)..).next().map(|(at, _)| *at)
     }
 
     fn admission(&self) -> Admission<Command> {
@@ -110,13 +120,13 @@ impl StateMachine for Queue {
         if let Some(id) = id {
             return self.jobs.get(&id).into_iter().cloned().collect();
         }
-        let mut due: Vec<_> = self.jobs.values().filter(|job| job.call_at <= self.now).collect();
-        due.sort_by_key(|job| job.call_at); // So jobs that keep failing cannot starve the others.
-        due.into_iter().take(CALLS_INFLIGHT_MAX).cloned().collect()
+        // In this order, jobs that keep failing cannot starve the others.
+        let due = self.calls.range(..(self.now, u64::MAX)).take(CALLS_INFLIGHT_MAX);
+        due.filter_map(|(_, id)| self.jobs.get(id)).cloned().collect()
     }
 
     fn is_ready(&self, id: &Option<u64>, _: LogIndex) -> bool {
-        id.is_some() || self.jobs.values().any(|job| job.call_at <= self.now)
+        id.is_some() || self.calls.get_min().is_some_and(|(at, _)| *at <= self.now)
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
@@ -124,7 +134,9 @@ impl StateMachine for Queue {
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(self, image)
+        raft_rsm::restore_into(self, image)?;
+        self.calls = self.jobs.values().map(|job| (job.call_at, job.id)).collect();
+        Ok(())
     }
 }
 

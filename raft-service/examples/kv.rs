@@ -15,11 +15,11 @@
 //! kill $(jobs -p)
 //! ```
 
-use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use raft_rsm::{Admission, Context, LogIndex, SnapshotView, StateMachine};
 use raft_service::http::axum::{Router, extract::Path, http::StatusCode, routing::get};
 use raft_service::http::{Caller, HttpError, Routes};
@@ -31,11 +31,11 @@ const KEYS_MAX: usize = 100_000;
 const KEY_BYTES_MAX: usize = 256;
 const VALUE_BYTES_MAX: usize = 4096;
 
-/// Commands wait while a snapshot clones the store, so the clone shares the strings. For millions
-/// of keys, use a persistent map such as `imbl::OrdMap`.
+/// Commands wait while a snapshot clones the store. An `OrdMap` of the crate `imbl` (MPL-2.0)
+/// shares its content with its clones, so that takes constant time.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Store {
-    entries: BTreeMap<Arc<str>, Entry>,
+    entries: OrdMap<Arc<str>, Entry>,
     /// The index at which the cluster was last restored from a backup or recovered, or else 0.
     recovered_at: u64,
 }

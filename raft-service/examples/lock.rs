@@ -17,20 +17,26 @@
 //! kill $(jobs -p)
 //! ```
 
-use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
+use imbl::{OrdMap, OrdSet};
 use raft_rsm::{Admission, Context, LogIndex, Session, SnapshotView, StateMachine};
 use raft_service::{ClientArgs, Failure, Node, Service};
 use serde::{Deserialize, Serialize};
 
-/// Each command scans all leases. For a higher limit, also keep them sorted by deadline.
 const LEASES_MAX: usize = 10_000;
 
-/// The leases by lock and token. A token is the log index of its `Acquire`, so tokens only rise.
+/// A lock and a token. A token is the log index of its `Acquire`, so tokens only rise.
+type LeaseId = (String, u64);
+
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Locks(BTreeMap<(String, u64), Lease>);
+struct Locks {
+    leases: OrdMap<LeaseId, Lease>,
+    /// The leases by deadline, so that no command scans them. `restore` rebuilds this index.
+    #[serde(skip)]
+    deadlines: OrdSet<(Duration, LeaseId)>,
+}
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Lease {
@@ -64,13 +70,24 @@ enum Query {
 }
 
 impl Locks {
+    fn insert(&mut self, id: LeaseId, ttl: Duration, now: Duration) {
+        self.deadlines.insert((now + ttl, id.clone()));
+        self.leases.insert(id, Lease { ttl, deadline: now + ttl });
+    }
+
+    fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        let lease = self.leases.remove(&id)?;
+        self.deadlines.remove(&(lease.deadline, id));
+        Some(lease)
+    }
+
     fn holder(&self, lock: &str) -> Option<u64> {
-        let mut leases = self.0.range((lock.to_owned(), 0)..=(lock.to_owned(), u64::MAX));
+        let mut leases = self.leases.range((lock.to_owned(), 0)..=(lock.to_owned(), u64::MAX));
         leases.next().map(|((_, token), _)| *token)
     }
 
     fn state(&self, lock: &str, token: u64) -> Response {
-        match self.0.contains_key(&(lock.to_owned(), token)) {
+        match self.leases.contains_key(&(lock.to_owned(), token)) {
             true if self.holder(lock) == Some(token) => Response::Holds(token),
             true => Response::Waits(token),
             false => Response::Ended,
@@ -94,21 +111,20 @@ impl StateMachine for Locks {
 
     fn apply(&mut self, context: &Context, command: Command) -> Response {
         match command {
-            Command::Acquire { .. } if self.0.len() >= LEASES_MAX => Response::TooManyLeases,
+            Command::Acquire { .. } if self.leases.len() >= LEASES_MAX => Response::TooManyLeases,
             Command::Acquire { lock, ttl_ms } => {
                 let token = context.index.0;
-                let ttl = Duration::from_millis(ttl_ms);
-                self.0.insert((lock.clone(), token), Lease { ttl, deadline: context.time + ttl });
+                self.insert((lock.clone(), token), Duration::from_millis(ttl_ms), context.time);
                 self.state(&lock, token)
             }
             Command::Renew { lock, token } => {
-                if let Some(lease) = self.0.get_mut(&(lock.clone(), token)) {
-                    lease.deadline = context.time + lease.ttl;
+                if let Some(lease) = self.remove((lock.clone(), token)) {
+                    self.insert((lock.clone(), token), lease.ttl, context.time);
                 }
                 self.state(&lock, token)
             }
             Command::Release { lock, token } => {
-                self.0.remove(&(lock, token));
+                self.remove((lock, token));
                 Response::Ended
             }
         }
@@ -116,12 +132,14 @@ impl StateMachine for Locks {
 
     /// Runs before each command, so all nodes end a lease at the same entry.
     fn advance(&mut self, context: &Context) {
-        self.0.retain(|_, lease| lease.deadline > context.time);
+        while let Some((_, id)) = self.deadlines.get_min().filter(|(at, _)| *at <= context.time) {
+            self.remove(id.clone());
+        }
     }
 
     /// The leader writes an entry at this time, so queries see an expiry without a further command.
     fn due(&self) -> Option<Duration> {
-        self.0.values().map(|lease| lease.deadline).min()
+        self.deadlines.get_min().map(|(at, _)| *at)
     }
 
     fn admission(&self) -> Admission<Command> {
@@ -155,7 +173,9 @@ impl StateMachine for Locks {
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(self, image)
+        raft_rsm::restore_into(self, image)?;
+        self.deadlines = self.leases.iter().map(|(id, it)| (it.deadline, id.clone())).collect();
+        Ok(())
     }
 }
 

@@ -202,6 +202,22 @@ fn failing_jobs_do_not_starve_a_later_job() {
 }
 
 #[test]
+fn image_of_a_btree_map_restores_jobs_and_their_order() {
+    let seconds = Duration::from_secs;
+    let job = |id: u64, call_at| (id, (id, "job", 0_u32, seconds(call_at)));
+    let jobs = BTreeMap::from([job(1, 9), job(2, 5), job(3, 4)]);
+    let image = postcard::to_allocvec(&(jobs, seconds(5))).unwrap();
+    let mut queue = Queue::default();
+    apply(&mut queue, (1, 0), add()).unwrap();
+    queue.restore(&mut image.as_slice()).unwrap();
+    assert_eq!(postcard::to_allocvec(&queue).unwrap(), image);
+    assert_eq!(queue.query(None).iter().map(|job| job.id).collect::<Vec<_>>(), [3, 2]);
+    assert_eq!(queue.due(), Some(seconds(9)));
+    apply(&mut queue, (4, 5), Command::Remove(1)).unwrap();
+    assert_eq!(queue.due(), None);
+}
+
+#[test]
 fn queue_is_limited_in_number_and_size_of_jobs() {
     let mut queue = Queue::default();
     (0..JOBS_MAX as u64).for_each(|id| assert_eq!(apply(&mut queue, (id, 0), add()), Ok(id)));

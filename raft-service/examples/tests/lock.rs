@@ -141,11 +141,27 @@ fn ended_lease_cannot_renew_or_release_its_successor() {
 }
 
 #[test]
+fn image_of_a_btree_map_restores_leases_and_deadlines() {
+    let seconds = Duration::from_secs;
+    let lease = |token, deadline| (("a", token), (seconds(5), seconds(deadline)));
+    let image = postcard::to_allocvec(&BTreeMap::from([lease(1_u64, 7), lease(2, 6)])).unwrap();
+    let mut locks = Locks::default();
+    apply(&mut locks, (1, 0), take("b", 1000));
+    locks.restore(&mut image.as_slice()).unwrap();
+    assert_eq!(postcard::to_allocvec(&locks).unwrap(), image);
+    assert_eq!(locks.due(), Some(seconds(6)));
+    apply(&mut locks, (3, 4), Command::Renew { lock: "a".into(), token: 2 });
+    assert_eq!(locks.due(), Some(seconds(7)));
+    apply(&mut locks, (4, 4), Command::Release { lock: "a".into(), token: 1 });
+    assert_eq!(locks.due(), Some(seconds(9)));
+}
+
+#[test]
 fn leases_are_limited_in_number_name_and_time() {
     let mut locks = Locks::default();
-    apply(&mut locks, (0, 0), take("a", 1000));
-    let lease = locks.0.values().next().unwrap().clone();
-    locks.0.extend((1..LEASES_MAX as u64).map(|token| (("a".to_owned(), token), lease.clone())));
+    for index in 0..LEASES_MAX as u64 {
+        apply(&mut locks, (index, 0), take("a", 1000));
+    }
     assert_eq!(apply(&mut locks, (20_000, 0), take("b", 1000)), Response::TooManyLeases);
     assert_eq!(apply(&mut locks, (20_001, 1), take("b", 1000)), Response::Holds(20_001));
     for wrong in [take("a", 99), take("a", u64::MAX), take("", 100), take(&"a".repeat(257), 100)] {
