@@ -33,6 +33,9 @@ use crate::{ClusterId, StateMachine};
 /// A clone is cheap and belongs to the same session. Any number of commands may run at once. The
 /// client sends at most [`IN_FLIGHT_MAX`] of them at a time, and the others wait.
 ///
+/// **Commands that run at once may be applied in any order**, for example after a change of leader.
+/// If the order matters, wait for each response, or put the steps into one command.
+///
 /// The first command opens the session. If the session has expired because it was idle for too
 /// long, the next command opens a new one. Close a session that you no longer need with
 /// [`Session::close`]. Otherwise the nodes must remember it until it expires.

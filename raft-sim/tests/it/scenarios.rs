@@ -15,6 +15,7 @@
 //! | `long_links.rs` | the time of reads and writes under load, in round trips |
 //! | `failover.rs`, `idle.rs` | the time without a leader, and the traffic of an idle cluster |
 //! | `leaders.rs` | work of the leader, and preferred leaders |
+//! | `faq.rs` | answers of the manual |
 //! | `log_time.rs` | timeouts in log time, which expire at the same entry on all nodes |
 //! | `switches.rs`, `pauses.rs` | nodes with different settings, paused nodes, and clocks that differ |
 //!
@@ -29,6 +30,7 @@ mod databases;
 mod early_apply;
 mod election;
 mod failover;
+mod faq;
 mod figure8;
 mod harness;
 mod idle;
