@@ -1,4 +1,4 @@
-//! An implementation of `Transport`, with the conformance tests that check it.
+//! A network of your own: `TransportFactory`, `Transport` and `Connector`, with their conformance tests.
 //!
 //! If you have byte streams, `raft_rsm::transport::Streams` needs far less code.
 //!
@@ -15,20 +15,23 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::sync::mpsc::{self, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Either, Shared, select};
-use raft_rsm::raft_core::{Configuration, Member, NodeId};
+use futures::{FutureExt, StreamExt};
+use raft_rsm::raft_core::{Member, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::storage::MemoryStorage;
-use raft_rsm::transport::{CallError, Connector, Inbox, Packet, Reply, Service, Transport};
+use raft_rsm::transport::{
+    BindError, CallError, Connector, IdentifyError, Inbox, Packet, Reply, Service, Transport,
+    TransportFactory,
+};
 use raft_rsm::{
-    Client, ClientOptions, Context, Options, Raft, Runtime, SnapshotView, StateMachine, block_on,
+    Client, ClientOptions, Cluster, ClusterId, Context, Identity, Runtime, ServeOptions,
+    SnapshotView, StateMachine, block_on,
 };
 
 /// The maximum number of items in the queue of a node. When the queue is full, packets are dropped
@@ -47,6 +50,7 @@ enum Item {
 /// A running node.
 #[derive(Clone)]
 struct Node {
+    identity: Identity,
     to: SyncSender<Item>,
     /// Completes when the node stops. Callers then stop waiting for an answer.
     gone: Shared<oneshot::Receiver<()>>,
@@ -70,9 +74,29 @@ impl Hub {
     }
 }
 
+/// An address is any text that your network understands.
+fn address_of(id: NodeId) -> String {
+    format!("queue-{id}")
+}
+
+/// Gives a node its transport and its connectors.
+struct Factory(Arc<Hub>);
+
+#[async_trait]
+impl TransportFactory for Factory {
+    fn connector(&self, cluster: Option<ClusterId>) -> Arc<dyn Connector> {
+        OwnConnector::new(cluster, Arc::clone(&self.0))
+    }
+
+    /// A new node listens twice: first to find its cluster, and then as a member of it.
+    async fn listen(&self, identity: Identity) -> Result<Arc<dyn Transport>, BindError> {
+        Ok(OwnTransport::new(identity, Arc::clone(&self.0)))
+    }
+}
+
 /// The transport of one node.
 pub struct OwnTransport {
-    id: NodeId,
+    identity: Identity,
     hub: Arc<Hub>,
     /// The sender is dropped when the node stops, which completes [`Node::gone`]. The receiver
     /// completes when the node's thread has ended.
@@ -80,9 +104,9 @@ pub struct OwnTransport {
 }
 
 impl OwnTransport {
-    /// Creates the transport of node `id`. It is not started yet.
-    pub fn new(id: NodeId, hub: Arc<Hub>) -> Arc<OwnTransport> {
-        Arc::new(OwnTransport { id, hub, running: Mutex::default() })
+    /// Creates the transport of a node. It is not started yet.
+    pub fn new(identity: Identity, hub: Arc<Hub>) -> Arc<OwnTransport> {
+        Arc::new(OwnTransport { identity, hub, running: Mutex::default() })
     }
 }
 
@@ -92,8 +116,8 @@ impl Transport for OwnTransport {
         let (to, items) = mpsc::sync_channel(WAITING_MAX);
         let (stops, gone) = oneshot::channel();
         let (ends, ended) = oneshot::channel();
-        let node = Node { to, gone: gone.shared() };
-        self.hub.nodes().insert(self.id, node);
+        let node = Node { identity: self.identity, to, gone: gone.shared() };
+        self.hub.nodes().insert(self.identity.node, node);
         *self.running.lock().unwrap_or_else(PoisonError::into_inner) = Some((stops, ended));
         // The runtime starts the thread, so that a simulator can control it.
         let deliver = move || {
@@ -120,27 +144,30 @@ impl Transport for OwnTransport {
     /// not fit into the queue is lost, and the Raft protocol sends it again.
     fn send(&self, packet: Packet) {
         let nodes = self.hub.nodes();
-        // A stopped node sends nothing.
-        if let (true, Some(node)) = (nodes.contains_key(&self.id), nodes.get(&packet.to())) {
+        // A stopped node sends nothing, and no packet may reach another cluster.
+        if nodes.get(&self.identity.node).is_some_and(|own| own.identity == self.identity)
+            && let Some(node) = nodes.get(&packet.to())
+            && node.identity.cluster == self.identity.cluster
+        {
             let _ = node.to.try_send(Item::Packet(Box::new(packet)));
         }
     }
 
     /// With this, a follower can forward commands to the leader.
     fn connector(&self) -> Option<Arc<dyn Connector>> {
-        Some(OwnConnector::new(Arc::clone(&self.hub)))
+        Some(OwnConnector::new(Some(self.identity.cluster), Arc::clone(&self.hub)))
     }
 
     async fn shutdown(&self) {
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some((stops, ended)) = running else { return };
-        let own = self.hub.nodes().remove(&self.id);
+        let own = self.hub.nodes().remove(&self.identity.node);
         drop(stops);
         // With this message, peers learn of the stop without waiting for a timeout. If this node
         // was the leader, a follower starts an election at once.
         let others: Vec<Node> = self.hub.nodes().values().cloned().collect();
-        for other in others {
-            let _ = other.to.try_send(Item::Disconnected(self.id));
+        for other in others.iter().filter(|it| it.identity.cluster == self.identity.cluster) {
+            let _ = other.to.try_send(Item::Disconnected(self.identity.node));
         }
         // The thread drops the requests that are still in the queue, and their clients learn that
         // there is no answer. If the queue is full, `Stop` is not needed: the thread ends when the
@@ -154,13 +181,15 @@ impl Transport for OwnTransport {
 
 /// Connects clients to the nodes.
 pub struct OwnConnector {
+    /// Once this is set, the connector calls only nodes of that cluster.
+    cluster: OnceLock<ClusterId>,
     hub: Arc<Hub>,
 }
 
 impl OwnConnector {
-    /// Creates a connector to all nodes of `hub`.
-    pub fn new(hub: Arc<Hub>) -> Arc<OwnConnector> {
-        Arc::new(OwnConnector { hub })
+    /// Creates a connector to the nodes of `cluster`, or to all nodes of `hub`.
+    pub fn new(cluster: Option<ClusterId>, hub: Arc<Hub>) -> Arc<OwnConnector> {
+        Arc::new(OwnConnector { cluster: cluster.map(OnceLock::from).unwrap_or_default(), hub })
     }
 }
 
@@ -177,7 +206,10 @@ impl Connector for OwnConnector {
         let not_sent = |reason: &str| CallError::NotSent { to, reason: reason.to_owned() };
         let maybe_sent = |reason: &str| CallError::MaybeSent { to, reason: reason.to_owned() };
         let node = self.hub.nodes().get(&to).cloned();
-        let Some(Node { to: queue, gone }) = node else { return Err(not_sent("it is not there")) };
+        let Node { identity, to: queue, gone } = node.ok_or_else(|| not_sent("it is not there"))?;
+        if self.cluster_id().is_some_and(|cluster| cluster != identity.cluster) {
+            return Err(not_sent("it belongs to another cluster"));
+        }
         let (sender, answer) = oneshot::channel();
         let reply = Reply::new(move |answer| {
             let _ = sender.send(answer);
@@ -200,6 +232,22 @@ impl Connector for OwnConnector {
     fn nodes(&self) -> Vec<NodeId> {
         self.hub.ids.clone()
     }
+
+    fn stay_in(&self, cluster: ClusterId) {
+        let _ = self.cluster.set(cluster);
+    }
+
+    fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster.get().copied()
+    }
+
+    /// An automatic start finds its cluster with this method, so it must reach nodes of any cluster.
+    async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
+        let nodes = self.hub.nodes();
+        let node = nodes.values().find(|node| address_of(node.identity.node) == address);
+        let absent = || IdentifyError { address: address.into(), reason: "it is not there".into() };
+        node.map(|node| node.identity).ok_or_else(absent)
+    }
 }
 
 /// Runs three replicas of a counter, and stops their leader.
@@ -207,18 +255,28 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
     let ids = [1, 2, 3].map(NodeId);
     let hub = Hub::new(&ids, Arc::clone(&runtime));
+    let cluster = Cluster::new(ids.map(|id| (id, address_of(id))))?;
+    let dir = tempfile::tempdir()?;
     let mut replicas = Vec::new();
     for id in ids {
-        let storage = Arc::new(MemoryStorage::new(Configuration::new(ids, [])));
-        let transport = OwnTransport::new(id, Arc::clone(&hub));
-        let options = Options::new(id);
-        let runtime = Arc::clone(&runtime);
-        replicas.push(block_on(Raft::start(options, Counter(0), storage, transport, runtime))?);
+        let data = dir.path().join(id.to_string());
+        std::fs::create_dir(&data)?;
+        let options =
+            ServeOptions::auto(&cluster, id, data).own_transport(Factory(Arc::clone(&hub)));
+        replicas.push(block_on(options.serve(Counter(0)))?);
     }
-    let connector = OwnConnector::new(Arc::clone(&hub));
+    // The nodes form their cluster in the background.
+    for replica in &replicas {
+        if !block_on(replica.status_changes().any(async |status| status.leader.is_some())) {
+            return Err(block_on(replica.stopped()).into());
+        }
+    }
+    let connector = OwnConnector::new(None, Arc::clone(&hub));
     let client: Client<Counter> =
         Client::new(connector, Arc::clone(&runtime), ClientOptions::default());
-    println!("the counter is {}", block_on(client.propose(&1))?);
+    // A session can repeat a command after a lost answer, and still applies it only once.
+    let session = client.session();
+    println!("the counter is {}", block_on(session.propose(&1))?);
     if let Some(leader) = replicas.iter().find(|replica| {
         let status = replica.status();
         status.leader == Some(status.id)
@@ -226,7 +284,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("stopping the leader, node {}", leader.status().id);
         block_on(leader.shutdown());
     }
-    println!("the counter is {}", block_on(client.propose(&1))?);
+    println!("the counter is {}", block_on(session.propose(&1))?);
     for replica in &replicas {
         block_on(replica.shutdown());
     }
@@ -265,6 +323,7 @@ impl StateMachine for Counter {
 
 #[cfg(test)]
 mod tests {
+    use raft_rsm::Incarnation;
     use raft_rsm::testing::transport::Network;
 
     use super::*;
@@ -283,15 +342,17 @@ mod tests {
         }
 
         fn transport(&self, id: NodeId) -> Arc<dyn Transport> {
-            OwnTransport::new(id, Arc::clone(&self.0))
+            let identity =
+                Identity { cluster: ClusterId(1), node: id, incarnation: Incarnation(1) };
+            OwnTransport::new(identity, Arc::clone(&self.0))
         }
 
         fn peers(&self) -> Vec<Member> {
-            self.0.ids.iter().map(|id| Member::new(*id, "")).collect()
+            self.0.ids.iter().map(|id| Member::new(*id, address_of(*id))).collect()
         }
 
         fn connector(&self) -> Arc<dyn Connector> {
-            OwnConnector::new(Arc::clone(&self.0))
+            OwnConnector::new(None, Arc::clone(&self.0))
         }
     }
 

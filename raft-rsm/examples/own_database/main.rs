@@ -21,8 +21,7 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use futures::future::try_join_all;
-use raft_rsm::storage::is_unused;
-use raft_rsm::{Begin, NodeId, Raft, block_on, serve, with_causes};
+use raft_rsm::{NodeId, Raft, ServeOptions, block_on, with_causes};
 
 use crate::blobs::Blobs;
 
@@ -79,8 +78,10 @@ async fn start(dir: &Path) -> Result<Raft<Blobs>, Box<dyn Error>> {
         std::fs::create_dir_all(data.join("state"))?;
         std::fs::rename(dir.join("blobs.redb"), data.join("state/blobs.redb"))?;
     }
-    let begin = if is_unused(&data) { Begin::Anew } else { Begin::Again };
-    let raft = serve(&"1=127.0.0.1:0".parse()?, NodeId(1), data, begin, machine).await?;
+    std::fs::create_dir_all(&data)
+        .map_err(|error| format!("cannot create {}: {error}", data.display()))?;
+    let raft =
+        ServeOptions::auto(&"1=127.0.0.1:0".parse()?, NodeId(1), data).serve(machine).await?;
     raft.status_changes().any(async |status| status.leader.is_some()).await;
     let (count, _) = match raft.query(0).await {
         Err(_) if !raft.status().running => return Err(raft.stopped().await.into()),

@@ -10,8 +10,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use raft_rsm::{
-    Begin, Cluster, Context, NodeId, Raft, ServeOptions, SnapshotView, StateMachine, connect,
-    with_causes,
+    Begin, Cluster, ConnectOptions, Context, NodeId, Raft, ServeOptions, SnapshotView,
+    StateMachine, with_causes,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -69,14 +69,14 @@ async fn main() -> ExitCode {
 async fn run(mut args: Vec<String>) -> Result<(), Box<dyn Error>> {
     let cluster: Cluster = flag(&mut args, "--cluster")?;
     let command = if args.is_empty() { String::new() } else { args.remove(0) };
+    let client = || ConnectOptions::new(&cluster).tokio(Handle::current()).connect::<Counter>();
     match (command.as_str(), args.as_slice()) {
         ("node", _) => node(&cluster, args).await?,
         ("add", [number]) => {
-            let client = connect::<Counter>(&cluster);
             let number = number.parse().map_err(|error| format!("add {number}: {error}"))?;
-            println!("{}", client.propose(&number).await?);
+            println!("{}", client().propose(&number).await?);
         }
-        ("get", []) => println!("{}", connect::<Counter>(&cluster).query(&()).await?),
+        ("get", []) => println!("{}", client().query(&()).await?),
         _ => return Err(USAGE.into()),
     }
     Ok(())

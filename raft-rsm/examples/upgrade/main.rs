@@ -7,7 +7,7 @@ mod v2;
 use std::error::Error;
 use std::process::ExitCode;
 
-use raft_rsm::{Begin, Cluster, NodeId, StateMachine, block_on, serve, with_causes};
+use raft_rsm::{Begin, Cluster, NodeId, ServeOptions, StateMachine, block_on, with_causes};
 
 const USAGE: &str = "wrong arguments; usage: upgrade RELEASE ID CLUSTER DIR BEGIN
 RELEASE is 1 or 2, CLUSTER is ID=HOST:PORT,ID=HOST:PORT,..., and BEGIN is anew or again";
@@ -37,7 +37,7 @@ fn node(place: &[String], machine: impl StateMachine) -> Result<(), Box<dyn Erro
         _ => return Err(USAGE.into()),
     };
     let (id, cluster): (u64, Cluster) = (id.parse()?, cluster.parse()?);
-    let raft = block_on(serve(&cluster, NodeId(id), dir, begin, machine))?;
+    let raft = block_on(ServeOptions::new(&cluster, NodeId(id), dir, begin).serve(machine))?;
     println!("ready: node {id}");
     Err(block_on(raft.stopped()).into())
 }
