@@ -4,11 +4,15 @@
 #![allow(missing_docs, reason = "the macros of criterion create undocumented items")]
 #![allow(clippy::expect_used, reason = "a benchmark that cannot run panics")]
 
+mod disk;
+
 use std::cell::LazyCell;
 use std::sync::Arc;
 
 use benches::commands;
-use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use criterion::{
+    BatchSize, BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
+};
 use raft_core::{Configuration, Entry, EntryId, HardState, LogIndex, NodeId, Term, Write, WriteId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
@@ -20,13 +24,13 @@ fn options(dir: &TempDir) -> FileStorageOptions {
     FileStorageOptions::new(dir.path().join("data"), ClusterId(1), NodeId(1))
 }
 
-fn create(runtime: Arc<ThreadRuntime>) -> (TempDir, FileStorage) {
+fn create(runtime: Arc<ThreadRuntime>) -> (FileStorage, TempDir) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let members = Configuration::new([NodeId(1)], []);
     let storage = FileStorage::create(options(&dir), members, Arc::new(StdFileSystem), runtime);
     let storage = block_on(storage).expect("a new storage");
     block_on(storage.load_partial()).expect("an empty log");
-    (dir, storage)
+    (storage, dir)
 }
 
 /// Returns the consecutive writes of a new log.
@@ -45,10 +49,12 @@ fn append(criterion: &mut Criterion) {
     let runtime = Arc::new(ThreadRuntime::new());
     let mut group = criterion.benchmark_group("log/append");
     for batch in [1, 64, 1024] {
-        group.sample_size(10).throughput(Throughput::Elements(batch as u64));
+        group.sampling_mode(SamplingMode::Flat).throughput(Throughput::Elements(batch as u64));
+        // Criterion calls the closure for each sample, and only if the filter selects the case.
+        let log = LazyCell::new(|| create(runtime.clone()));
+        let mut writes = writes(batch);
         group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
-            let (_dir, storage) = create(runtime.clone());
-            let mut writes = writes(batch);
+            let (storage, _) = &*log;
             bencher.iter_batched(
                 || writes.next().expect("an endless iterator"),
                 |write| block_on(storage.write(write)).expect("room on the disk"),
@@ -62,15 +68,15 @@ fn append(criterion: &mut Criterion) {
 fn recover(criterion: &mut Criterion) {
     let runtime = Arc::new(ThreadRuntime::new());
     let mut group = criterion.benchmark_group("log/recover");
-    for entries in [10_000, 1_000_000] {
+    for entries in [10_000, 100_000] {
         let dir = LazyCell::new(|| {
-            let (dir, storage) = create(runtime.clone());
+            let (storage, dir) = create(runtime.clone());
             for write in writes(1000).take(entries / 1000) {
                 block_on(storage.write(write)).expect("room on the disk");
             }
             dir
         });
-        group.sample_size(10).throughput(Throughput::Elements(entries as u64));
+        group.sampling_mode(SamplingMode::Flat).throughput(Throughput::Elements(entries as u64));
         group.bench_function(BenchmarkId::from_parameter(entries), |bencher| {
             let options = options(&dir);
             bencher.iter(|| {
@@ -84,5 +90,5 @@ fn recover(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, append, recover);
+criterion_group!(name = benches; config = disk::short_runs(); targets = append, recover);
 criterion_main!(benches);

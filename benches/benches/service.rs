@@ -1,15 +1,17 @@
 //! Measures writes of 256 bytes through the driver of one node, through three nodes in one process,
-//! and through three processes. The processes need `cargo build --release -p kv-example`.
+//! and through three processes. Each of these processes is this program, as a node of `kv-example`.
 
 #![allow(missing_docs, reason = "the macros of criterion create undocumented items")]
 #![allow(clippy::expect_used, reason = "a benchmark that cannot run panics")]
 
 use std::cell::LazyCell;
-use std::time::Instant;
+use std::env::args_os;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use benches::service::{in_one_process, in_three_processes};
-use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 
 /// One iteration is one write of each client.
 fn layer<W>(criterion: &mut Criterion, name: &str, start: impl FnOnce() -> Result<W>)
@@ -20,7 +22,7 @@ where
     let write = LazyCell::new(|| start().expect("a running cluster"));
     let mut group = criterion.benchmark_group(name);
     for clients in [1, 64, 1024] {
-        group.sample_size(10).throughput(Throughput::Elements(clients as u64));
+        group.throughput(Throughput::Elements(clients as u64));
         group.bench_function(BenchmarkId::from_parameter(clients), |bencher| {
             let write = &*write;
             bencher.iter_custom(|iterations| {
@@ -39,5 +41,21 @@ fn layers(criterion: &mut Criterion) {
     layer(criterion, "service/three_processes", in_three_processes);
 }
 
-criterion_group!(benches, layers);
-criterion_main!(benches);
+/// Longer runs would write gigabytes to a fast disk.
+fn settings() -> Criterion {
+    Criterion::default()
+        .sample_size(10)
+        .warm_up_time(Duration::from_millis(300))
+        .measurement_time(Duration::from_secs(1))
+}
+
+criterion_group!(name = benches; config = settings(); targets = layers);
+
+fn main() -> ExitCode {
+    if args_os().skip(1).take(2).eq(["node", "--init"]) {
+        return kv_example::cli::block_on(kv_example::cli::run(args_os()));
+    }
+    benches();
+    Criterion::default().configure_from_args().final_summary();
+    ExitCode::SUCCESS
+}

@@ -1,20 +1,28 @@
 //! Compares the speed of the storages with that of a plain file, on the disk of the temporary
-//! directory. Each figure is the ratio of two speeds that were measured in the same run.
+//! directory. The cases `plain_file` do the least that any storage must do.
 
+#![allow(missing_docs, reason = "the macros of criterion create undocumented items")]
+#![allow(clippy::expect_used, reason = "a benchmark that cannot run panics")]
+
+mod disk;
+
+use std::cell::LazyCell;
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
+use criterion::{Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 use futures::future::BoxFuture;
 use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Term, Write, WriteId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, RedbStorage};
 use raft_rsm::{ClusterId, Runtime, Storage, block_on};
+use tempfile::TempDir;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -23,9 +31,8 @@ const COMMAND: &[u8] = &[7; 256];
 const WRITERS: usize = 64;
 /// The size of a batch in the log, with all headers.
 const BATCH_BYTES: usize = 33 + WRITERS * (28 + COMMAND.len());
-const ROUNDS: usize = 21;
-/// A round fills one file of the log, so it includes the preparation of the next file.
-const BATCHES_PER_ROUND: usize = (16_usize << 20).div_ceil(BATCH_BYTES);
+/// This many batches fill one file of the log.
+const BATCHES_PER_FILE: usize = (16 << 20) / BATCH_BYTES;
 
 /// Runs the storage's blocking work on the caller's thread, where the plain file is written too.
 struct Inline(ThreadRuntime);
@@ -52,59 +59,92 @@ impl Runtime for Inline {
     }
 }
 
-fn main() -> Result<()> {
+fn runtime() -> Arc<Inline> {
+    Arc::new(Inline(ThreadRuntime::new()))
+}
+
+fn options(dir: &TempDir) -> FileStorageOptions {
+    FileStorageOptions::new(dir.path().join("data"), ClusterId(1), NodeId(1))
+}
+
+fn files(dir: &TempDir) -> Result<Box<dyn Storage>> {
+    let members = Configuration::default();
+    let storage = FileStorage::create(options(dir), members, Arc::new(StdFileSystem), runtime());
+    Ok(Box::new(block_on(storage)?))
+}
+
+fn redb(dir: &TempDir) -> Result<Box<dyn Storage>> {
+    let members = Configuration::default();
+    let path = dir.path().join("redb");
+    Ok(Box::new(block_on(RedbStorage::create(path, ClusterId(1), NodeId(1), members, runtime()))?))
+}
+
+type Create = fn(&TempDir) -> Result<Box<dyn Storage>>;
+
+fn filled(create: Create, batches: usize) -> Result<(Box<dyn Storage>, TempDir)> {
     let dir = tempfile::tempdir()?;
-    let runtime = Arc::new(Inline(ThreadRuntime::new()));
-    let disk = Arc::new(StdFileSystem);
-    let cluster = ClusterId(1);
-    let node = NodeId(1);
-    let members = Configuration::default;
-    let options = FileStorageOptions::new(dir.path().join("data"), cluster, node);
-    let files =
-        block_on(FileStorage::create(options.clone(), members(), disk.clone(), runtime.clone()))?;
-    let redb = block_on(RedbStorage::create(
-        dir.path().join("redb"),
-        cluster,
-        node,
-        members(),
-        runtime.clone(),
-    ))?;
+    let storage = create(&dir)?;
+    block_on(storage.load_partial())?;
+    (0..batches).try_for_each(|batch| append(&*storage, batch))?;
+    Ok((storage, dir))
+}
 
-    for (name, storage) in [("FileStorage", &files as &dyn Storage), ("RedbStorage", &redb)] {
-        block_on(storage.load_partial())?;
-        let mut bare = File::create(dir.path().join("bare"))?;
-        (0..ROUNDS * BATCHES_PER_ROUND).try_for_each(|_| bare.write_all(&[0; BATCH_BYTES]))?;
-        bare.sync_all()?;
-        bare.rewind()?;
-        let mut batches = 0..;
-        compare(
-            &format!("{name}: appending, against a bare preallocated file"),
-            || {
-                batches
-                    .by_ref()
-                    .take(BATCHES_PER_ROUND)
-                    .try_for_each(|batch| append(storage, batch))
-            },
-            || {
-                Ok((0..BATCHES_PER_ROUND).try_for_each(|_| {
-                    bare.write_all(&[7; BATCH_BYTES]).and_then(|()| bare.sync_data())
-                })?)
-            },
-        )?;
+fn preallocated() -> Result<File> {
+    let mut file = tempfile::tempfile()?;
+    (0..BATCHES_PER_FILE).try_for_each(|_| file.write_all(&[0; BATCH_BYTES]))?;
+    file.sync_all()?;
+    Ok(file)
+}
+
+/// One iteration makes one batch durable. A case creates its files only if the filter selects it.
+fn appending(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("storage/append");
+    group.sampling_mode(SamplingMode::Flat).throughput(Throughput::Elements(WRITERS as u64));
+    for (name, create) in [("FileStorage", files as Create), ("RedbStorage", redb)] {
+        let log = LazyCell::new(|| filled(create, 0).expect("a new storage"));
+        let mut batch = 0;
+        group.bench_function(name, |bencher| {
+            let (storage, _) = &*log;
+            bencher.iter(|| {
+                append(&**storage, batch).expect("room on the disk");
+                batch += 1;
+            });
+        });
     }
+    let file = LazyCell::new(|| preallocated().expect("room on the disk"));
+    let mut batches = (0..BATCHES_PER_FILE).cycle();
+    group.bench_function("plain_file", |bencher| {
+        let mut file = &*file;
+        bencher.iter(|| {
+            if batches.next() == Some(0) {
+                file.rewind().expect("a regular file");
+            }
+            file.write_all(&[7; BATCH_BYTES])
+                .and_then(|()| file.sync_data())
+                .expect("a sound disk");
+        });
+    });
+    group.finish();
+}
 
-    println!("writing a log of 1 GiB");
-    (ROUNDS * BATCHES_PER_ROUND..(1 << 30) / BATCH_BYTES)
-        .try_for_each(|batch| append(&files, batch))?;
-    drop(files);
-    compare(
-        "FileStorage: opening the log in the page cache, against reading and checksumming it",
-        || {
-            Ok(block_on(FileStorage::open(options.clone(), disk.clone(), runtime.clone()))
-                .map(drop)?)
-        },
-        || checksum(&options.dir.join("log")),
-    )
+/// One iteration reads and checks a log of 32 MiB in the page cache.
+fn opening(criterion: &mut Criterion) {
+    let dir = LazyCell::new(|| filled(files, 2 * BATCHES_PER_FILE).expect("room on the disk").1);
+    let mut group = criterion.benchmark_group("storage/open");
+    group.sampling_mode(SamplingMode::Flat);
+    group.bench_function("FileStorage", |bencher| {
+        let options = options(&dir);
+        let runtime = runtime();
+        bencher.iter(|| {
+            let open = FileStorage::open(options.clone(), Arc::new(StdFileSystem), runtime.clone());
+            block_on(open).expect("an intact storage")
+        });
+    });
+    group.bench_function("plain_file", |bencher| {
+        let log = options(&dir).dir.join("log");
+        bencher.iter(|| checksum(&log).expect("readable files"));
+    });
+    group.finish();
 }
 
 fn append(storage: &dyn Storage, batch: usize) -> Result<()> {
@@ -132,21 +172,5 @@ fn checksum(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs both functions in turn, and prints the speed of `storage` divided by that of `bare`.
-fn compare(
-    title: &str,
-    mut storage: impl FnMut() -> Result<()>,
-    mut bare: impl FnMut() -> Result<()>,
-) -> Result<()> {
-    let time = |work: &mut dyn FnMut() -> Result<()>| {
-        let began = Instant::now();
-        work().map(|()| began.elapsed().as_secs_f64())
-    };
-    let mut ratios = (0..ROUNDS)
-        .map(|_| Ok(time(&mut bare)? / time(&mut storage)?))
-        .collect::<Result<Vec<_>>>()?;
-    ratios.sort_by(f64::total_cmp);
-    let [low, median, high] = [1, 2, 3].map(|quarter| ratios[ROUNDS * quarter / 4]);
-    println!("{title}: {median:.2} (quartiles {low:.2} to {high:.2})");
-    Ok(())
-}
+criterion_group!(name = benches; config = disk::short_runs(); targets = appending, opening);
+criterion_main!(benches);
