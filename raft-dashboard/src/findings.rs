@@ -121,7 +121,7 @@ kinds! {
     ReplayDiffers = "replay-differs", Warning;
     Forgetful = "forgetful", Warning;
     MigrationFails = "migration-fails", Warning;
-    TriesMigration = "tries-migration", Warning;
+    TriesMigration = "tries-migration", Unsafe;
     UpgradeWaits = "upgrade-waits", Warning;
     RefusesSnapshots = "refuses-snapshots", Warning;
     SnapshotTooLong = "snapshot-too-long", Warning;

@@ -17,6 +17,7 @@
 //! | `session.rs` | [`Session`], which applies each command exactly once |
 //! | `subscribe.rs` | the polls of a [`Subscription`](crate::Subscription) |
 //! | `service.rs` | names the service in each request, so that another service refuses it |
+//! | `members.rs` | changes of the members, which wait for their turn |
 //! | `backup.rs` | copies the data of a node |
 
 mod backup;
@@ -24,6 +25,7 @@ mod call;
 mod call_timeout;
 mod choice;
 mod leader_cache;
+mod members;
 mod queue;
 mod route;
 mod router;
@@ -38,7 +40,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryFutureExt;
-use raft_core::{Configuration, EntryId, Member, NodeId};
+use raft_core::{EntryId, Member, NodeId};
 use serde::de::DeserializeOwned;
 
 pub use self::backup::BackupError;
@@ -54,11 +56,9 @@ use crate::codec::refusal::Symptom;
 use crate::consistency::Consistency;
 use crate::deduplication::check_name;
 use crate::error::{MembershipError, SnapshotError, TransferError};
-use crate::membership::MembershipChange;
 use crate::status::Status;
 use crate::sync::lock;
 use crate::transport::Connector;
-use crate::transport::request::identify;
 use crate::{Runtime, StateMachine};
 
 /// The time limits and pauses of a [`Client`].
@@ -463,48 +463,6 @@ impl<M: StateMachine> Client<M> {
     pub async fn reaches(&self, node: NodeId, member: &Member) -> Result<bool, ClientError> {
         let timeout = self.router.single_call_timeout().saturating_add(protocol::REACH_WAIT);
         self.router.ask_node(node, encode(Kind::Reach, member)?, timeout).await
-    }
-
-    /// Changes the members of the cluster, as [`crate::Raft::change_membership`] does. The client waits for
-    /// at most `patience`, which includes the time in which new voters catch up.
-    ///
-    /// If the change adds a member with an address but without an incarnation, the client asks the node at
-    /// that address for its incarnation. So if a node has lost its disk and is added again, its new
-    /// incarnation replaces the former one.
-    ///
-    /// # Errors
-    /// [`ClientError::Membership`] contains the error of the leader.
-    /// [`ClientError::may_take_effect`] returns whether the change may still take effect.
-    pub async fn change_membership(
-        &self,
-        change: &MembershipChange,
-        patience: Duration,
-    ) -> Result<Configuration, ClientError> {
-        let began_at = self.router.runtime.now();
-        let change = self.with_incarnation(change, patience).await;
-        let patience = patience.saturating_sub(self.router.runtime.now().saturating_sub(began_at));
-        self.run(encode(Kind::Change, &change), self.slow_plan(patience)).await
-    }
-
-    /// If `change` adds a member without an incarnation, asks that node for its incarnation and fills it in.
-    async fn with_incarnation(
-        &self,
-        change: &MembershipChange,
-        patience: Duration,
-    ) -> MembershipChange {
-        let mut change = change.clone();
-        let (MembershipChange::AddVoter(member) | MembershipChange::AddLearner(member)) =
-            &mut change
-        else {
-            return change;
-        };
-        if member.incarnation.is_none() && !member.address.is_empty() {
-            let patience = patience.min(self.router.single_call_timeout());
-            let found = identify(&*self.router.connector, &member.address, patience).await;
-            let found = found.ok().filter(|identity| identity.node == member.id);
-            member.incarnation = found.map(|identity| identity.incarnation);
-        }
-        change
     }
 
     /// Transfers leadership, as [`crate::Raft::transfer_leadership`] does. Returns the new leader.

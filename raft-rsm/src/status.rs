@@ -128,7 +128,7 @@ pub struct Status {
     #[serde(skip)]
     pub knows_removal: bool,
     /// Whether the state machine has been busy with one entry for longer than [`crate::Options::apply_stall_max`].
-    /// Releases up to 0.1.2 send `false`.
+    /// A migration shows as [`Impairment::Restoring`] instead. Releases up to 0.1.2 send `false`.
     #[serde(default, with = "crate::Since::<4>")]
     pub machine_hangs: bool,
     /// Why the node has refused its latest snapshot, and so cannot shorten its log. The field becomes `None`
@@ -191,7 +191,7 @@ pub enum Impairment {
     DiskFull,
     /// The state machine has been busy with one entry for longer than [`crate::Options::apply_stall_max`].
     MachineHangs,
-    /// The state machine restores a snapshot, or applies the log again after the start of the node.
+    /// The state machine restores a snapshot, runs a migration, or applies the log again after the start of the node.
     Restoring,
     /// The node's certificate is not valid at the time of the node's clock, so new TLS connections fail.
     RefusesClients,
@@ -204,7 +204,7 @@ impl fmt::Display for Impairment {
         f.write_str(match self {
             Impairment::DiskFull => "has a full disk",
             Impairment::MachineHangs => "has a state machine that hangs",
-            Impairment::Restoring => "still restores its state",
+            Impairment::Restoring => "still restores or migrates its state",
             Impairment::RefusesClients => "has a certificate that is not valid by its own clock",
             Impairment::Lagging => "lags in applying the log",
         })

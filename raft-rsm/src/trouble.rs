@@ -96,7 +96,8 @@ impl fmt::Display for Trouble {
                 "has a full disk, and no room for committed entries; free some space"
             }
             Trouble::MachineHangs => {
-                "has a state machine that hangs in a command; see its log, and restart the process"
+                "has a state machine that hangs in a command; wait if you expect such a long command, or else \
+                 see its log, and restart the process"
             }
             Trouble::NoLeader => "knows no leader",
             Trouble::Diverged => {

@@ -137,11 +137,15 @@ impl Node<'_, '_> {
                     self.add(Kind::DiskFull, id, &problem, "free some space");
                     continue;
                 }
-                Impairment::MachineHangs => {
-                    (Kind::MachineHangs, "see its log, and restart the process")
-                }
+                Impairment::MachineHangs => (
+                    Kind::MachineHangs,
+                    "wait if you expect such a long command, or else see its log, and restart the process",
+                ),
                 // An outvoted node reports this impairment too, but waiting does not help it.
                 Impairment::Restoring if self.judge.outvoted_witness(id).is_some() => continue,
+                Impairment::Restoring if self.judge.status(id).is_some_and(tries_migration) => {
+                    continue;
+                }
                 Impairment::Restoring => (Kind::Restoring, "wait until it has finished"),
                 Impairment::RefusesClients => {
                     (Kind::RefusesClients, "set its clock, or renew the certificate")
@@ -257,6 +261,10 @@ impl Node<'_, '_> {
 
 fn trial_failure(status: &Status) -> Option<&str> {
     status.migration_trial.as_ref()?.failure.as_deref()
+}
+
+fn tries_migration(status: &Status) -> bool {
+    status.migration_trial.as_ref().is_some_and(|trial| trial.failure.is_none())
 }
 
 fn of_overload(overload: &Overload) -> Description {

@@ -172,9 +172,11 @@ fn describe(concern: Concern) -> (Kind, &'static str, &'static str) {
         ),
         Concern::Repairing => (Kind::Repairing, "under repair", WAIT),
         Concern::DiskFull => (Kind::DiskFull, "without room on the disk", FREE_SPACE),
-        Concern::MachineHangs => {
-            (Kind::MachineHangs, "whose state machine hangs", "see its log, and restart it")
-        }
+        Concern::MachineHangs => (
+            Kind::MachineHangs,
+            "whose state machine hangs",
+            "wait if you expect such a long command, or else see its log, and restart it",
+        ),
         Concern::NoLeader => (Kind::KnowsNoLeader, "without a leader", WAIT),
         Concern::Diverged => (
             Kind::Diverged,

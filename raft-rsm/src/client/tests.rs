@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use futures::FutureExt;
+use raft_core::Configuration;
 
 use super::*;
+use crate::MembershipChange;
 use crate::codec::protocol::{self, Failure};
 use crate::runtime::ThreadRuntime;
 use crate::sync::lock;
@@ -52,6 +54,28 @@ fn last_failure_lasts_until_a_request_succeeds() {
     is_up.store(true, Ordering::SeqCst);
     crate::block_on(client.propose(&())).unwrap();
     assert_eq!(client.last_failure(), None);
+}
+
+#[test]
+fn change_waits_for_its_turn_unless_it_names_a_target() {
+    let in_progress = || MembershipError::InProgress { configuration: Configuration::default() };
+    let change_after = |turn_at: u64, change| {
+        let runtime = clock();
+        let time = Arc::clone(&runtime);
+        let connector = FnConnector::answering(&NODES, move |_, _| {
+            let result = match time.now().as_secs() < turn_at {
+                true => Err(Failure::Membership(in_progress())),
+                false => Ok(&Configuration::default()),
+            };
+            Ok(protocol::encode_response(result))
+        });
+        let client = Client::<()>::new(Arc::new(connector), runtime, ClientOptions::default());
+        crate::block_on(client.change_membership(&change, Duration::from_secs(30))).err()
+    };
+    let refused = Some(ClientError::Membership(in_progress()));
+    assert_eq!(change_after(25, MembershipChange::Remove(NodeId(2))), None);
+    assert_eq!(change_after(30, MembershipChange::Remove(NodeId(2))), refused);
+    assert_eq!(change_after(1, MembershipChange::To(Configuration::default())), refused);
 }
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];

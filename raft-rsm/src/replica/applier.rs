@@ -296,6 +296,7 @@ impl Applier {
             library_version: self.rules.library,
             skipped,
             checksum: self.checksum_for_baseline(),
+            busy_micros: mem::take(&mut self.stopwatch.busy_micros),
         }
     }
 }

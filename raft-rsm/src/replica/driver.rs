@@ -362,7 +362,7 @@ impl Driver {
             self.review()?;
         }
         self.start_effects(cx, lists)?;
-        self.duties.watch_machine(&mut self.state, self.applying.queue.applied());
+        self.duties.watch_machine(&mut self.state, &self.applying.queue);
         if let Some(hosting) = &mut self.hosting {
             let Pending { queries, others } = self.callers.pending();
             let summary = RoundSummary {
@@ -467,7 +467,7 @@ impl Driver {
             if shrinks { self.shrink_at } else { Duration::MAX },
             self.proposals.next_deadline(&self.duties, &self.state),
             self.backpressure.as_ref().map_or(Duration::MAX, |it| it.next_deadline(&self.state)),
-            self.callers.next_deadline(),
+            self.callers.next_deadline(&self.state),
             self.applying.next_deadline(&self.state, &self.callers),
             self.notices.next_deadline(&self.state),
         ];

@@ -136,8 +136,8 @@ impl ProgramCheck {
         confirmed.map(|it| it.id.index).max().unwrap_or_default()
     }
 
-    /// Raises the commit index, so that the node can finish its checks without a leader. The recorded entries were
-    /// applied, so they are committed, but the stored commit index can lag behind them.
+    /// Raises the commit index, so that the node gets its state back and checks it without a leader. The recorded
+    /// entries were applied, so they are committed, but the stored commit index can lag behind them.
     pub(crate) fn raise_commit(&self, log: &mut Restored) {
         let outvoted_at = self.baseline.outvoted.filter(|it| it.is_committed).and_then(|it| {
             // The node may have stopped before it wrote the end of its log. An earlier entry of the same term
@@ -146,7 +146,8 @@ impl ProgramCheck {
             (log.terms.term(written) == Some(it.last.term)).then_some(it.index.min(written))
         });
         let outvoted_at = outvoted_at.unwrap_or_default();
-        log.hard_state.commit = log.hard_state.commit.max(self.last_confirmed()).max(outvoted_at);
+        let applied = self.expected().map(|it| it.id.index).max().unwrap_or_default();
+        log.hard_state.commit = log.hard_state.commit.max(applied).max(outvoted_at);
     }
 }
 

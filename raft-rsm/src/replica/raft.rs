@@ -235,7 +235,8 @@ impl<M: StateMachine> Raft<M> {
     /// Answers a query. The answer reflects every command that any node had answered before this
     /// call ([`Consistency::Linearizable`]). Followers answer queries as well.
     ///
-    /// The wait is limited by [`Options::request_timeout`].
+    /// If the leader hands over, stops or leaves, the query waits up to two election timeouts for the next one. A
+    /// node that knows that it is cut off refuses at once. The whole wait is limited by [`Options::request_timeout`].
     ///
     /// # Errors
     /// This node cannot answer now. A query has no effect, so it can always be repeated.

@@ -16,6 +16,7 @@ on_both_runtimes! {
     isolated_follower_answers_no_linearizable_query
     pending_queries_fail_when_the_leader_steps_down
     pending_follower_queries_end_after_a_leader_crash
+    queries_at_all_nodes_outlast_a_transfer
     many_queries_share_few_rounds_of_heartbeats
     a_query_appends_nothing_to_the_log
     lease_query_needs_no_round_until_the_lease_ends
@@ -123,6 +124,33 @@ fn pending_follower_queries_end_after_a_leader_crash(runtime: On) {
             "{answer:?}"
         );
     }
+}
+
+fn queries_at_all_nodes_outlast_a_transfer(runtime: On) {
+    let cluster = Cluster::with(3, runtime, slow_to_elect);
+    let old = cluster.leader();
+    assert_eq!(cluster.block_on(cluster.raft(old).propose(Command::Inc)), Ok(1));
+    cluster.all_show(1);
+    let new = cluster.others(old)[0];
+    cluster.eventually("the last write", || {
+        let status = cluster.status(old);
+        status.version > 0 && cluster.status(new).durable == status.last.index
+    });
+    // The election lasts until the two other nodes can store their votes.
+    let disks =
+        Vec::from_iter(cluster.others(new).iter().map(|id| &cluster.replicas[id].storage.writes));
+    disks.iter().for_each(|disk| disk.hold());
+    let raft = cluster.raft(old).clone();
+    let _transfer = cluster.in_background(async move { raft.transfer_leadership(Some(new)).await });
+    let asked = Vec::from_iter(cluster.replicas.keys().map(|id| {
+        cluster.eventually("the election", || cluster.status(*id).leader.is_none());
+        let raft = cluster.raft(*id).clone();
+        let asked = cluster.in_background(async move { raft.query(()).await });
+        cluster.eventually("the query", || cluster.raft(*id).metrics().queries > 0);
+        asked
+    }));
+    disks.iter().for_each(|disk| disk.release());
+    assert_eq!(cluster.block_on(join_all(asked)), vec![Ok(Ok(1)); 3]);
 }
 
 fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {

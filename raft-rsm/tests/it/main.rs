@@ -34,6 +34,7 @@ mod hosts;
 mod layers;
 mod leadership;
 mod logs;
+mod long_work;
 mod metrics_table;
 mod plain_addresses;
 mod planted;

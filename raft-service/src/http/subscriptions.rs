@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::response::sse::Event;
 use futures::stream::{self, BoxStream, StreamExt};
-use raft_rsm::{LogIndex, StateMachine, SubscriptionError};
+use raft_rsm::{Consistency, LogIndex, StateMachine, SubscriptionError};
 use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
@@ -57,7 +57,9 @@ pub(super) async fn subscribe<M: StateMachine>(
         .subscribe(&query)
         .after(after)
         .map(|update| update.map(|update| (update.index, to_json(&update.answer))));
-    respond(caller.context(), answers.boxed()).or_else(|error| events::refuse(&headers, error))
+    respond(caller.context(), answers.boxed())
+        .await
+        .or_else(|error| events::refuse(&headers, error))
 }
 
 /// Returns the parameter `query`, and the index after which the answers begin.
@@ -76,11 +78,12 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<u64>, HttpError> {
     id.map(|id| parse(id).ok_or_else(bad)).transpose()
 }
 
-fn respond(context: &Arc<Context>, answers: Answers) -> Result<Response, HttpError> {
+async fn respond(context: &Arc<Context>, answers: Answers) -> Result<Response, HttpError> {
     // Without a leader, refuse the request instead of waiting, so that a client behind a proxy soon reaches
-    // another node.
-    let status = context.node.replica.status();
-    if status.leader.is_none() {
+    // another node. The query waits only during a change of the leader.
+    let replica = &context.node.replica;
+    let status = replica.status();
+    if status.leader.is_none() && replica.query_nothing(Consistency::Linearizable).await.is_err() {
         return Err(HttpError::no_leader(&status));
     }
     // End the stream as soon as the cluster removes this node. The subscription alone would keep waiting

@@ -91,10 +91,10 @@ pub(super) struct AddArgs {
 }
 
 pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
-    let AddArgs { target, id, address, all, learner, timeout, json } = args;
+    let AddArgs { target, id, address, all: _, learner, timeout, json } = args;
     let client = for_command(target.options()?, timeout).connect();
     let adding =
-        Adding { client, list: &target.cluster, all, learner, ends_at: Instant::now() + timeout };
+        Adding { client, list: &target.cluster, learner, ends_at: Instant::now() + timeout };
     let Some(id) = id.map(NodeId) else {
         let view = adding.all().await?;
         // Flush the progress messages on stderr, so that they appear before the result.
@@ -127,7 +127,6 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
 struct Adding<'a> {
     client: Client,
     list: &'a Addresses,
-    all: bool,
     learner: bool,
     ends_at: Instant,
 }
@@ -426,7 +425,7 @@ impl Adding<'_> {
         via: &str,
         learner: bool,
     ) -> Result<(MembershipChange, Configuration), Failure> {
-        let Adding { client, list, all, ends_at, .. } = self;
+        let Adding { client, list, ends_at, .. } = self;
         let member = match identify_node(client, list, id, via, *ends_at).await? {
             Some(identity) => Member::of_incarnation(id, identity.incarnation, address),
             // The node runs with `--auto` and has no data yet. It creates its data directory once
@@ -438,12 +437,7 @@ impl Adding<'_> {
             true => MembershipChange::AddLearner(member),
             false => MembershipChange::AddVoter(member),
         };
-        let changing = async {
-            match all {
-                true => change_in_turn(client, &change, *ends_at).await,
-                false => client.change_membership(&change, left(*ends_at)).await,
-            }
-        };
+        let changing = change_in_turn(client, &change, *ends_at);
         let changed = catch_up::show_during(changing, client, id).await;
         let configuration = changed.map_err(|error| change_failure(list, &error))?;
         Ok((change, configuration))

@@ -24,6 +24,9 @@ use crate::stdio;
 /// The interval at which a waiting command polls the cluster.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
+/// A change says after this time why it waits.
+const TELL_AFTER: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The members are those of the current configuration, as the leader reports it. `last` is the last entry of a member's \
@@ -158,25 +161,20 @@ pub(super) async fn pause(ends_at: Instant) -> bool {
     has_time
 }
 
-/// Changes the members. If another change is in progress, waits for its end first.
+/// Changes the members. If the client has to wait, for example for the end of another change, says why.
 pub(super) async fn change_in_turn(
     client: &Client,
     change: &MembershipChange,
     ends_at: Instant,
 ) -> Result<Configuration, ClientError> {
-    let mut has_told = false;
-    loop {
-        let changed = client.change_membership(change, left(ends_at)).await;
-        if !matches!(changed, Err(ClientError::Membership(MembershipError::InProgress { .. }))) {
-            return changed;
-        }
-        if !std::mem::replace(&mut has_told, true) {
-            stdio::tell("note: waiting for the end of another change of membership");
-        }
-        if !pause(ends_at).await {
-            return changed;
-        }
+    let mut changing = std::pin::pin!(client.change_membership(change, left(ends_at)));
+    if let Ok(changed) = tokio::time::timeout(TELL_AFTER, &mut changing).await {
+        return changed;
     }
+    if let Some(reason) = client.last_failure() {
+        stdio::tell(&format!("note: waiting; the latest attempt: {reason}"));
+    }
+    changing.await
 }
 
 pub(super) fn change_failure(cluster: &Addresses, error: &ClientError) -> Failure {
@@ -226,7 +224,7 @@ pub(super) async fn remove(args: RemoveArgs) -> Result<(), Failure> {
         )));
     }
     let change = MembershipChange::Remove(id);
-    let changed = client.change_membership(&change, left(ends_at)).await;
+    let changed = change_in_turn(&client, &change, ends_at).await;
     let configuration = changed.map_err(|error| change_failure(cluster, &error))?;
     let done = format!("node {id} is no member any more");
     conclude_change(&client, &change, &configuration, &done, json).await

@@ -12,7 +12,7 @@ use raft_core::NodeId;
 
 use super::details::Concern;
 use crate::host::groups::replica::Need;
-use crate::{Overload, Status, Trouble};
+use crate::{Impairment, Overload, Status, Trouble};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
@@ -43,6 +43,8 @@ pub(crate) enum Warning {
     Tombstone(NodeId),
     /// The replica lacks entries that its group has committed, or has not applied them.
     Behind,
+    /// See [`Impairment::Restoring`].
+    Restoring,
     /// The host has just started, and has not yet learned from the other hosts whether the replica is behind.
     Uncompared,
     /// The replica is the leader, and the voter on the given host does not answer or is still catching up,
@@ -135,6 +137,8 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
         Some(Warning::Trouble(Trouble::NoLeader))
     } else if is_behind(status, need) || lags_itself {
         Some(Warning::Behind)
+    } else if status.impaired.contains(&(status.id, Impairment::Restoring)) {
+        Some(Warning::Restoring)
     } else if need == Need::Unknown && members.voters().len() > 1 {
         Some(Warning::Uncompared)
     } else {
@@ -158,7 +162,9 @@ impl Warning {
             Warning::LeftOver => Concern::LeftOver,
             Warning::Damaged => Concern::Damaged,
             Warning::SameId(_) | Warning::Tombstone(_) => Concern::SameId,
-            Warning::Behind | Warning::Uncompared | Warning::VoterLags(_) => Concern::Behind,
+            Warning::Behind | Warning::Restoring | Warning::Uncompared | Warning::VoterLags(_) => {
+                Concern::Behind
+            }
             Warning::FollowerStalls(_) => Concern::Stalled,
             Warning::OtherLeader(_) => Concern::OtherLeader,
             Warning::Overloaded => Concern::Overloaded,
@@ -212,6 +218,7 @@ impl fmt::Display for Warning {
             ),
             Warning::Overloaded => f.write_str("it is overloaded"),
             Warning::Behind => f.write_str("it has not caught up with its group yet"),
+            Warning::Restoring => write!(f, "it {}; wait until it has finished", Impairment::Restoring),
             Warning::Uncompared => {
                 f.write_str("it may be behind; the other hosts have not answered yet")
             }
@@ -238,9 +245,18 @@ mod tests {
     use crate::testing::{Counter, TestCluster};
 
     #[test]
+    fn migrating_replica_gets_the_advice_to_wait() {
+        let mut status = TestCluster::start(1, Counter::default).node(NodeId(1)).status();
+        status.leader = Some(status.id);
+        status.impaired = vec![(status.id, Impairment::Restoring)];
+        assert_eq!(Health::of(&status, Need::Unknown, |_| true).concern(), Some(Concern::Behind));
+    }
+
+    #[test]
     fn overloaded_replica_is_ready_and_hides_no_other_warning() {
         let mut status = TestCluster::start(1, Counter::default).node(NodeId(1)).status();
         status.leader = Some(status.id);
+        status.impaired.clear();
         let command_time = Some(Duration::from_millis(20));
         status.overload = Some(Box::new(Overload { command_time, query_time: None }));
         let health = Health::of(&status, Need::Unknown, |_| true);

@@ -145,8 +145,10 @@ impl Applier {
     #[cold]
     fn activate(&mut self, context: &Context, version: u32) {
         for next in (self.version.max(versions::FIRST)..version).map(|before| before + 1) {
+            self.shared.queue.set_migrating(true);
             versions::while_in_force(next, || self.machine.migrate(context));
         }
+        self.shared.queue.set_migrating(false);
         self.version = version;
         self.sessions.activate_version(version);
     }
@@ -159,7 +161,9 @@ impl Applier {
         let is_upgrade = self.version != versions::UNKNOWN;
         let _rules = rules.put_in_force();
         let _version = versions::put_in_force(version);
+        self.shared.queue.set_migrating(true);
         let result = self.machine.try_migrations(&context, is_upgrade);
+        self.shared.queue.set_migrating(false);
         self.shared.queue.report(Report::MigrationsTried(result));
     }
 

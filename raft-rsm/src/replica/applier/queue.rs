@@ -156,6 +156,8 @@ pub(crate) struct Summary {
     pub(crate) skipped: u64,
     /// The running checksum after the reported entry, if it is known and the node keeps a baseline.
     pub(crate) checksum: Option<u32>,
+    /// The time that the applier has spent on entries since the last summary.
+    pub(crate) busy_micros: u32,
 }
 
 /// The queues in both directions, and the applier itself while it is idle.
@@ -178,6 +180,8 @@ pub(crate) struct Queue {
     durable: AtomicU64,
     /// Whether the applier has work that waits for a database commit.
     awaits_commit: AtomicBool,
+    /// Whether the machine runs a migration, or the trial of one.
+    is_migrating: AtomicBool,
     /// Is set only for a machine with a [`crate::Database`].
     latest_commit: OnceLock<LatestCommit>,
 }
@@ -554,6 +558,14 @@ impl Queue {
         let mut inner = lock(&self.inner);
         inner.reports.push(report);
         unlock(inner, true);
+    }
+
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.is_migrating.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_migrating(&self, is_migrating: bool) {
+        self.is_migrating.store(is_migrating, Ordering::Relaxed);
     }
 
     pub(super) fn set_applied(&self, index: LogIndex) {

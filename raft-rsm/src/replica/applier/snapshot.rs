@@ -122,6 +122,7 @@ impl Applier {
         let replaces = self.shared.storage.on_host().is_some_and(|it| it.0.needs_new_snapshot());
         if self.save_for_snapshot(if replaces { LogIndex::ZERO } else { after })? {
             let frozen = self.freeze();
+            self.time_snapshot();
             let for_shapes = self.replay.is_some().then(|| Arc::clone(&self.shared.queue));
             self.store(self.has_database, |storage, free| {
                 let write = || write_snapshot(storage, free, frozen);

@@ -14,6 +14,21 @@ use super::{Applier, CLOCK_EACH_ITEMS, QUICK};
 use crate::replica::metrics::{Call, Recorded};
 use crate::sync::lock;
 
+/// A snapshot that holds up commands for longer gets a warning.
+const SNAPSHOT_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The first command after a snapshot must also take this many times as long as the usual one.
+const SNAPSHOT_PAUSE_FACTOR: u32 = 10;
+
+/// A machine that copies its state does so in `snapshot`, or at the first change of a shared state.
+#[derive(Copy, Clone, Default, PartialEq, Eq)]
+enum CopyCheck {
+    #[default]
+    Idle,
+    UntilFirstCommand,
+    Warned,
+}
+
 #[derive(Default)]
 pub(super) struct Stopwatch {
     /// When the current lap began.
@@ -27,6 +42,9 @@ pub(super) struct Stopwatch {
     is_quick: bool,
     /// Whether the applier has applied a command since it was last idle.
     has_commands: bool,
+    /// The value of [`super::Summary::busy_micros`] for the next summary.
+    pub(super) busy_micros: u32,
+    copy_check: CopyCheck,
 }
 
 impl Applier {
@@ -73,6 +91,9 @@ impl Applier {
             return;
         }
         let took = self.restart_lap();
+        if self.stopwatch.kind == Call::Apply {
+            self.count_entries(took);
+        }
         let watch = &mut self.stopwatch;
         let items = mem::take(&mut watch.items);
         let calls = u32::from(mem::take(&mut watch.calls));
@@ -88,6 +109,43 @@ impl Applier {
             drop(metrics);
             warn_of_slow_call(watch.kind, self.applied.index, items, took);
         }
+    }
+
+    fn count_entries(&mut self, took: Duration) {
+        let watch = &mut self.stopwatch;
+        let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
+        watch.busy_micros = watch.busy_micros.saturating_add(micros);
+        if watch.copy_check != CopyCheck::UntilFirstCommand {
+            return;
+        }
+        let pace = lock(&self.shared.metrics).capacity(Call::Apply).pace();
+        if took > SNAPSHOT_PAUSE_MAX.max(pace.saturating_mul(SNAPSHOT_PAUSE_FACTOR)) {
+            self.warn_of_copy("the first `apply` after it", took);
+        } else if watch.calls > 0 {
+            watch.copy_check = CopyCheck::Idle;
+        }
+    }
+
+    /// Is called when the machine has returned a view for a snapshot.
+    pub(super) fn time_snapshot(&mut self) {
+        let took = self.restart_lap();
+        if self.has_database || self.stopwatch.copy_check == CopyCheck::Warned {
+            return;
+        }
+        self.stopwatch.copy_check = CopyCheck::UntilFirstCommand;
+        if took > SNAPSHOT_PAUSE_MAX {
+            self.warn_of_copy("`snapshot`", took);
+        }
+    }
+
+    #[cold]
+    fn warn_of_copy(&mut self, call: &str, took: Duration) {
+        self.stopwatch.copy_check = CopyCheck::Warned;
+        tracing::warn!(
+            ?took,
+            "a snapshot has held up all commands in {call}, which probably copies the state; keep a large state in a \
+             persistent collection such as `imbl::OrdMap`: see docs/state-machine.md#large-states"
+        );
     }
 
     /// Charges the time since the last lap to the commands before it. That time has gone into a commit of the

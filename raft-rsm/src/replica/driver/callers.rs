@@ -23,7 +23,9 @@ use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Read, ReadId};
 use self::queries::Queries;
 use self::waiters::Waiters;
 use super::state::State;
-use crate::error::{ConfirmError, MembershipError, SnapshotError, TransferError, Uncertain};
+use crate::error::{
+    ConfirmError, MembershipError, QueryError, SnapshotError, TransferError, Uncertain,
+};
 use crate::replica::applier::{Answer, Query, QueryId};
 use crate::replica::intake::Pending;
 use crate::replica::machine::Value;
@@ -51,6 +53,9 @@ const CROWDED_QUERIES: usize = 256;
 /// the outcome.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
+/// After its leader has left, a node keeps the queries of local callers for this many election timeouts.
+const SUCCESSOR_TIMEOUTS: u32 = 2;
+
 /// All times are on the runtime's clock.
 #[derive(Default)]
 pub(crate) struct Callers {
@@ -65,8 +70,11 @@ pub(crate) struct Callers {
     sweep_at: Option<Duration>,
     /// When the driver next searches for dropped callers. The search is a part of the check of all deadlines.
     search_at: Option<Duration>,
-    /// When the callers in `proposed` get an error, unless the node learns of a leader before.
-    leaderless_until: Option<Duration>,
+    /// Since when the node has known no leader.
+    leaderless_since: Option<Duration>,
+    /// Whether the node has had a leader, and has not lost the latest one by a timeout. A timeout suggests that the
+    /// node is cut off, so its callers should try another node at once.
+    pub(super) expects_successor: bool,
 }
 
 enum Operation {
@@ -167,14 +175,41 @@ impl Callers {
     }
 
     /// Takes the core's result for a read.
-    pub(super) fn take_read(&mut self, read: Read) {
+    pub(super) fn take_read(&mut self, read: Read, state: &State) {
         let result = read.index.map(drop).map_err(|_| ConfirmError::Ended);
         for operation in self.take(|it| matches!(it, Operation::Confirm(_, id) if *id == read.id)) {
             if let Operation::Confirm(caller, _) = operation {
                 let _ = caller.send(result);
             }
         }
-        self.queries.take_read(read);
+        let leaderless = self.queries.take_read(read);
+        if !leaderless.is_empty() {
+            self.retry_or_fail(leaderless, &QueryError::Superseded, state);
+        }
+    }
+
+    /// Takes queries for which no leader has given a read index. During a change of the leader, they get another
+    /// attempt at the next check of the deadlines. A later read index is as good, because it is at least as high.
+    #[cold]
+    pub(super) fn retry_or_fail(
+        &mut self,
+        mut queries: Vec<Query>,
+        error: &QueryError,
+        state: &State,
+    ) {
+        if self.expects_successor && state.now < self.leaderless_for(SUCCESSOR_TIMEOUTS, state) {
+            queries = self.queries.wait_for_leader(queries);
+            self.watch(state.after(SWEEP_EACH));
+        }
+        self.queries.fail(queries, error);
+    }
+
+    /// Returns when the node will have known no leader for this many election timeouts.
+    fn leaderless_for(&self, timeouts: u32, state: &State) -> Duration {
+        let end = |since: Duration| {
+            since.saturating_add(state.election_timeout().saturating_mul(timeouts))
+        };
+        self.leaderless_since.map_or(Duration::MAX, end)
     }
 
     /// Fails the callers that wait for entries up to `last`, because a snapshot replaces these entries. This
@@ -275,14 +310,14 @@ impl Callers {
     /// Answers the callers whose deadline has passed. Returns `None` if no check was due.
     pub(super) fn expire(&mut self, state: &State) -> Option<Swept> {
         let now = state.now;
-        let gives_up_at =
-            || state.after(state.election_timeout().saturating_mul(LEADERLESS_TIMEOUTS));
-        self.leaderless_until = match state.node.leader() {
-            Some(_) => None,
-            None => Some(self.leaderless_until.unwrap_or_else(gives_up_at)),
-        };
-        if self.leaderless_until.is_some_and(|until| until <= now) {
-            self.proposed.give_up(Uncertain::LostLead);
+        if state.node.leader().is_some() {
+            self.leaderless_since = None;
+            self.expects_successor = true;
+        } else {
+            self.leaderless_since.get_or_insert(now);
+            if self.leaderless_for(LEADERLESS_TIMEOUTS, state) <= now {
+                self.proposed.give_up(Uncertain::LostLead);
+            }
         }
         self.sweep_at.take_if(|at| *at <= now)?;
         for (operation, _) in self.operations.extract_if(.., |(_, deadline)| *deadline <= now) {
@@ -319,8 +354,9 @@ impl Callers {
         awaited
     }
 
-    pub(super) fn next_deadline(&self) -> Duration {
-        let gives_up_at = self.leaderless_until.filter(|_| self.proposed.len() > 0);
+    pub(super) fn next_deadline(&self, state: &State) -> Duration {
+        let gives_up_at =
+            (self.proposed.len() > 0).then(|| self.leaderless_for(LEADERLESS_TIMEOUTS, state));
         let sweep_at = self.sweep_at.filter(|_| self.pending() != Pending::default());
         sweep_at.into_iter().chain(gives_up_at).min().unwrap_or(Duration::MAX)
     }
@@ -375,7 +411,7 @@ impl Operation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::{ProposeError, QueryError};
+    use crate::error::ProposeError;
     use crate::replica::driver::fixtures::*;
 
     #[test]
@@ -396,7 +432,7 @@ mod tests {
         callers.add_snapshot(snapshot.0, &state);
         assert!(callers.expire(&state).is_none());
         assert_eq!(
-            (callers.next_deadline(), callers.pending().others),
+            (callers.next_deadline(&state), callers.pending().others),
             (state.after(SEARCH_EACH), 4)
         );
 
@@ -408,7 +444,7 @@ mod tests {
         assert_eq!({ transfer.1 }.error(), Some(TransferError::TimedOut { to: NodeId(2) }));
         assert_eq!({ snapshot.1 }.error(), Some(SnapshotError::TimedOut));
         assert_eq!(
-            (callers.next_deadline(), callers.pending()),
+            (callers.next_deadline(&state), callers.pending()),
             (Duration::MAX, Pending::default())
         );
     }
@@ -425,14 +461,14 @@ mod tests {
             callers.add_snapshot(caller().0, &state);
         }
         state.now = state.after(CROWDED_SEARCH_AFTER);
-        assert_eq!(callers.next_deadline(), state.now);
+        assert_eq!(callers.next_deadline(&state), state.now);
         assert_eq!(callers.expire(&state).unwrap().awaited, Some(vec![id]));
         let Pending { queries, others } = callers.pending();
         assert_eq!((queries.count, queries.bytes, others), (1, 1, 1));
 
         drop(receipt);
         state.now = state.after(SEARCH_EACH);
-        assert_eq!(callers.next_deadline(), state.now);
+        assert_eq!(callers.next_deadline(&state), state.now);
         assert_eq!(callers.expire(&state).unwrap().awaited, Some(vec![]));
         assert_eq!(callers.pending().queries.count, 0);
     }
@@ -444,7 +480,7 @@ mod tests {
         let (caller, mut receipt) = caller();
         callers.add_proposal(state.node.last(), Proposer::Command(caller), &state);
         callers.expire(&state);
-        state.now = callers.next_deadline();
+        state.now = callers.next_deadline(&state);
         assert_eq!(state.now, LEADERLESS_TIMEOUTS * state.election_timeout());
         callers.expire(&state);
         assert_eq!(receipt.error(), Some(ProposeError::Maybe(Uncertain::LostLead)));

@@ -94,6 +94,7 @@ use super::callers::Callers;
 use super::state::State;
 use super::{StateLocation, Stored};
 use crate::error::StopReason;
+use crate::replica::applier::Queue;
 use crate::replica::snapshot_transfer::receiving::Chunks;
 use crate::status::TlsStatus;
 use crate::storage::room::Claim;
@@ -175,7 +176,7 @@ impl Duties {
                 }
             }
             .with_claim(claim),
-            health: Health::new(state),
+            health: Health::default(),
             membership: Membership::default(),
             tick_entries: TickEntries::default(),
             apply_stall: ApplyStall::new(
@@ -254,14 +255,14 @@ impl Duties {
         )
     }
 
-    /// `completed` is the last entry that the applier has applied, even if it has not reported this yet.
-    pub(super) fn watch_machine(&mut self, state: &mut State, completed: LogIndex) {
-        let was_late = self.apply_stall.is_late();
-        let hanging = self.apply_stall.run(state, completed, &self.snapshots);
+    pub(super) fn watch_machine(&mut self, state: &mut State, applier: &Queue) {
+        let signs = |it: &ApplyStall| (it.is_late(), it.is_migrating());
+        let before = signs(&self.apply_stall);
+        let hanging = self.apply_stall.run(state, applier, &self.snapshots);
         if let Some(index) = hanging {
             self.hand_over(Reason::MachineHangs(index), state);
         }
-        if hanging.is_some() || was_late != self.apply_stall.is_late() {
+        if hanging.is_some() || before != signs(&self.apply_stall) {
             self.request_review();
         }
     }
@@ -361,14 +362,15 @@ impl Duties {
     /// full disks only in the round of that request.
     fn update_health(&mut self, state: &mut State) {
         let signs = Signs {
-            restores_snapshot: self.snapshots.is_restoring(),
-            machine_hangs: self.apply_stall.is_late(),
+            rebuilds_state: self.snapshots.is_restoring() || self.apply_stall.is_migrating(),
+            machine_hangs: self.apply_stall.hangs(),
         };
         self.health.run(state, signs, &self.disk_space);
     }
 
     fn hand_over_if_impaired(&mut self, state: &mut State) {
-        if let Some(own) = self.health.own() {
+        // Any other leader would have to run the same migration.
+        if let Some(own) = self.health.own().filter(|_| !self.apply_stall.is_migrating()) {
             self.hand_over(Reason::Impaired(own), state);
         }
     }

@@ -134,7 +134,7 @@ impl Driver {
             self.applying.push(Work::Apply(applies, with_callers));
         }
         if !reads.is_empty() {
-            reads.drain(..).for_each(|read| callers.take_read(read));
+            reads.drain(..).for_each(|read| callers.take_read(read, state));
         }
         // `Node::handed_out` cannot replace `queued` here: it includes a received snapshot before
         // the applier is told to restore that snapshot.

@@ -99,7 +99,11 @@ impl Driver {
         let state = &mut self.state;
         let led = state.leads();
         let was_transferring = state.node.transferring().is_some();
+        let had_leader = state.node.leader().is_some();
         state.node.step(Input::Tick(state.now));
+        if had_leader && state.node.leader().is_none() {
+            self.callers.expects_successor = false;
+        }
         if led {
             self.duties.leader_ticked(was_transferring, state);
         }
@@ -119,6 +123,7 @@ impl Driver {
             Report::Applied { last, summary, entries } => {
                 drop(entries);
                 self.meter.applied(last.index, state.now);
+                duties.machine_worked(summary.busy_micros, state);
                 if state.leads() && last.term == state.node.term() {
                     state.clock.own_term_applied(last.term, summary.time, state.now);
                     if state.up_to_date_in != Some(last.term) {

@@ -79,8 +79,9 @@ impl Driver {
         }
         self.meter.arrived(proposals, linearizable.len() + by_lease.len() + stale.len());
         self.propose_due();
-        if self.state.is_unchecked() {
-            self.callers.queries.wait_for_index(self.state.checks_until, stale);
+        // After a restart, the machine lacks commands that this node's earlier answers have reflected.
+        if self.state.queued < self.state.replays_until || self.state.is_outvoted {
+            self.callers.queries.wait_for_index(self.state.replays_until, stale);
         } else {
             self.queue_queries(stale);
         }
@@ -96,6 +97,8 @@ impl Driver {
             return;
         };
         self.meter.timed_out(timed_out);
+        let leaderless = self.callers.queries.take_leaderless();
+        self.read_by_index(leaderless);
         if let Some(awaited) = awaited {
             if let Some(backpressure) = &mut self.backpressure {
                 backpressure.keep_queries(&awaited);
@@ -213,7 +216,9 @@ impl Driver {
             // `NotLeader` sends the client to another node.
             _ if is_blocked && node.durable() < node.commit() => redirection(state),
             Ok(read) => return self.callers.queries.wait_for_read(read, queries),
-            Err(raft_core::ReadError::NoLeader) => QueryError::NotLeader { leader: None },
+            Err(raft_core::ReadError::NoLeader) => {
+                return self.callers.retry_or_fail(queries, &redirection(state), state);
+            }
             // Later versions of the core may have other reasons to refuse a read index.
             Err(raft_core::ReadError::Busy | _) => {
                 state.refused.requests += queries.len() as u64;

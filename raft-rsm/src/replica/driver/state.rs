@@ -40,6 +40,8 @@ pub(crate) struct State {
     pub(crate) queued: LogIndex,
     /// The last entry that the applier has reported as applied.
     pub(crate) applied: LogIndex,
+    /// The commit index at the start of the node. It is not below `checks_until`.
+    pub(super) replays_until: LogIndex,
     /// The applier may still refuse the replay up to this index: see `applier/replay.rs`.
     pub(super) checks_until: LogIndex,
     /// Whether a majority has outvoted this node, which has not agreed with it since: see `duties/divergence.rs`.
@@ -114,6 +116,7 @@ impl State {
         State {
             clock: LogClock::new(&options.core),
             date: DateClock::default(),
+            replays_until: node.commit(),
             node,
             priority: std::mem::take(&mut options.priority),
             options: Arc::new(options),

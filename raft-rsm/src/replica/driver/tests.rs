@@ -271,6 +271,41 @@ fn panic_is_the_stop_reason_even_if_its_wake_up_is_late() {
     assert!(problem.contains("a planted fault"), "{problem}");
 }
 
+fn deliver(harness: &mut Harness, from: u64, term: u64, message: Message) {
+    harness.driver().intake().deliver(Packet::Raft(Envelope {
+        from: NodeId(from),
+        incarnation: Incarnation(0),
+        is_meant: true,
+        to: NodeId(1),
+        term: Term(term),
+        message,
+    }));
+    harness.pass(MS);
+}
+
+const HEARTBEAT: Message = Message::Heartbeat { commit: LogIndex::ZERO, round: Some(1) };
+
+#[test]
+fn query_waits_only_briefly_and_only_for_a_leader_that_left() {
+    let refused = Some(QueryError::NotLeader { leader: None });
+    let mut harness = Harness::start(Box::new(()), Configuration::new([1, 2, 3].map(NodeId), []));
+    harness.pass(Duration::ZERO);
+    assert_eq!(harness.query().error(), refused, "before the first leader");
+
+    deliver(&mut harness, 2, 1, HEARTBEAT);
+    let mut before = harness.query();
+    harness.driver().intake().disconnected(NodeId(2));
+    let mut after = harness.query();
+    harness.pass(900 * MS);
+    assert_eq!((before.error(), after.error()), (None, None));
+    harness.pass(100 * MS);
+    assert_eq!((before.error(), after.error()), (refused.clone(), refused.clone()));
+
+    deliver(&mut harness, 3, 2, HEARTBEAT);
+    (0..10).for_each(|_| harness.pass(110 * MS));
+    assert_eq!(harness.query().error(), refused, "after a timeout");
+}
+
 /// A starting node gets a heartbeat from node 2, and then `event` happens. Returns the leader that the node
 /// knows as soon as its status calls have ended.
 fn leader_after_start_check(event: fn(&mut Harness)) -> Option<NodeId> {
@@ -279,15 +314,7 @@ fn leader_after_start_check(event: fn(&mut Harness)) -> Option<NodeId> {
     let driver = harness.driver();
     let listed = Some(Vec::new());
     driver.duties = fixtures::duties(&mut driver.state, listed);
-    driver.intake().deliver(Packet::Raft(Envelope {
-        from: NodeId(2),
-        incarnation: Incarnation(0),
-        is_meant: true,
-        to: NodeId(1),
-        term: Term(1),
-        message: Message::Heartbeat { commit: LogIndex::ZERO, round: Some(1) },
-    }));
-    harness.pass(MS);
+    deliver(&mut harness, 2, 1, HEARTBEAT);
     assert_eq!(harness.driver().state.node.leader(), None);
     event(&mut harness);
     harness.pass(MS);

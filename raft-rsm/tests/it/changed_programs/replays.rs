@@ -75,6 +75,21 @@ fn changed_replay_of_a_single_node_is_a_warning() {
 }
 
 #[test]
+fn first_stale_answer_after_a_restart_has_the_last_command() {
+    for ids in [&[1], &ALL[..]] {
+        let mut site = Site::new(Kind::Files, ids, First, 1024);
+        site.add(LARGE);
+        site.all_show(LARGE + 1);
+        site.wait_for(ids, |status| {
+            status.applied == status.last.index && status.durable == status.applied
+        });
+        site.stop(ids);
+        site.restart(&[1], First);
+        assert_eq!(site.stale_sum(1), Some(LARGE + 1));
+    }
+}
+
+#[test]
 fn program_with_unordered_responses_starts_again() {
     let mut site = Site::new(Kind::Files, &ALL, Unordered, 4);
     site.add(LARGE);

@@ -16,7 +16,7 @@ use raft_core::{LogIndex, Read, ReadId, ReadRefused};
 use crate::error::QueryError;
 use crate::replica::applier::{Query, QueryId};
 use crate::replica::intake::Load;
-use crate::replica::responder::{Output, QueryCaller};
+use crate::replica::responder::{Form, Output, QueryCaller};
 
 /// The event that a group of queries waits for.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +25,8 @@ enum Stage {
     Index(LogIndex),
     /// The core confirms this read.
     Read(ReadId),
+    /// The node has lost its leader, and expects another one soon.
+    Leader,
 }
 
 /// The caller of one query. `wait_until` and `deadline` are copies of those in the [`Query`].
@@ -73,6 +75,18 @@ impl Queries {
         self.put(Stage::Index(index), queries);
     }
 
+    /// Keeps the queries of local callers for another attempt. Returns those of clients, which repeat a refused
+    /// query by themselves.
+    pub(super) fn wait_for_leader(&mut self, queries: Vec<Query>) -> Vec<Query> {
+        let (local, remote) = queries.into_iter().partition(|query| query.form == Form::Value);
+        self.put(Stage::Leader, local);
+        remote
+    }
+
+    pub(crate) fn take_leaderless(&mut self) -> Vec<Query> {
+        self.groups.remove(&Stage::Leader).unwrap_or_default()
+    }
+
     fn put(&mut self, stage: Stage, mut queries: Vec<Query>) {
         if !queries.is_empty() {
             self.groups
@@ -82,15 +96,17 @@ impl Queries {
         }
     }
 
-    /// Takes the core's result for a read: the index that its queries wait for, or a refusal.
-    pub(crate) fn take_read(&mut self, read: Read) {
+    /// Takes the core's result for a read: the index that its queries wait for, or a refusal. Returns the queries
+    /// if the read has lost its leader.
+    pub(crate) fn take_read(&mut self, read: Read) -> Vec<Query> {
         let queries = self.groups.remove(&Stage::Read(read.id)).unwrap_or_default();
         match read.index {
             Ok(index) => self.wait_for_index(index, queries),
             Err(ReadRefused::TimedOut) => self.fail(queries, &QueryError::TimedOut),
             Err(ReadRefused::Busy) => self.fail(queries, &QueryError::Busy),
-            Err(ReadRefused::LostLeader | _) => self.fail(queries, &QueryError::Superseded),
+            Err(ReadRefused::LostLeader | _) => return queries,
         }
+        Vec::new()
     }
 
     /// Removes and returns the queries that wait for an index up to `index`.

@@ -16,6 +16,7 @@ use raft_core::{LogIndex, Term};
 
 use super::NEVER;
 use super::snapshots::Snapshots;
+use crate::replica::applier::Queue;
 use crate::replica::driver::state::State;
 
 /// Watches how long the state machine takes for each entry.
@@ -28,6 +29,8 @@ pub(super) struct ApplyStall {
     current: Option<Current>,
     /// Whether this node has led in the latest round.
     leads: bool,
+    /// Whether the machine was in a migration, or in the trial of one, in the latest round.
+    is_migrating: bool,
 }
 
 /// The entry that the state machine is applying.
@@ -54,12 +57,21 @@ struct Stalled {
 
 impl ApplyStall {
     pub(super) fn new(timeout: Duration) -> ApplyStall {
-        ApplyStall { timeout, current: None, leads: false }
+        ApplyStall { timeout, current: None, leads: false, is_migrating: false }
     }
 
     /// Returns whether the current entry has taken longer than the timeout.
     pub(super) fn is_late(&self) -> bool {
         self.current.as_ref().is_some_and(|current| current.is_late)
+    }
+
+    pub(super) fn is_migrating(&self) -> bool {
+        self.is_migrating
+    }
+
+    /// A migration is expected to take long, and a restart would only begin it anew.
+    pub(super) fn hangs(&self) -> bool {
+        self.is_late() && !self.is_migrating
     }
 
     /// Records the state at the time `now`. `completed` is the last entry that the state machine
@@ -112,21 +124,23 @@ impl ApplyStall {
         current.lead.filter(|_| self.leads).map_or(late_at, |(_, at)| at.min(late_at))
     }
 
-    /// `completed` is the last entry that the applier has applied. Returns the entry that the machine is applying,
-    /// if this leader has waited long enough for it.
+    /// Returns the entry that the machine is applying, if this leader has waited long enough for it.
     pub(super) fn run(
         &mut self,
         state: &State,
-        completed: LogIndex,
+        applier: &Queue,
         snapshots: &Snapshots,
     ) -> Option<LogIndex> {
-        let completed = state.applied.max(completed);
+        self.is_migrating = applier.is_migrating();
+        let completed = state.applied.max(applier.applied());
         let is_applying = state.applied < state.queued && !snapshots.is_restoring();
         let leads = state.leads().then(|| state.node.term());
         let Stalled { is_news, transfers_leadership } =
             self.observe(is_applying.then_some(completed), leads, state.now);
         let index = completed.next();
-        if is_news {
+        if is_news && self.is_migrating {
+            tracing::info!(node = %state.node.id(), %index, "a migration takes long; wait until it has finished");
+        } else if is_news {
             tracing::warn!(node = %state.node.id(), %index, "the state machine takes too long for this entry");
         }
         transfers_leadership.then_some(index)

@@ -269,6 +269,12 @@ impl Duties {
         }
     }
 
+    pub(crate) fn machine_worked(&mut self, micros: u32, state: &State) {
+        if self.snapshots.machine_worked(micros, state) {
+            self.request_review();
+        }
+    }
+
     pub(crate) fn responses_computed(&mut self, id: EntryId, checksum: u32) {
         if let Some(recording) = &mut self.recording {
             recording.record(id, checksum);

@@ -67,7 +67,7 @@ impl Duties {
         if let Some(recording) = &self.recording {
             recording.publish(status);
         }
-        status.machine_hangs = self.apply_stall.is_late();
+        status.machine_hangs = self.apply_stall.hangs();
         status.disk_full = self.disk_space.is_full();
         if *status.impaired != *self.health.shown {
             status.impaired = self.health.shown.to_vec();

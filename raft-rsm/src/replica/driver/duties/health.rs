@@ -20,10 +20,9 @@ use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 use crate::status::{Impairment, TlsStatus};
 
+#[derive(Default)]
 pub(super) struct Health {
     own: Option<Impairment>,
-    /// The last entry that was committed before the node started.
-    replays_until: LogIndex,
     lag: ApplyLag,
     is_certificate_invalid: bool,
     /// The next second of the runtime's clock in which [`Health::run_each_second`] does its work.
@@ -40,7 +39,8 @@ pub(super) struct Health {
 /// The signs of an impairment of this node, which other duties observe.
 #[derive(Copy, Clone, Default)]
 pub(super) struct Signs {
-    pub(super) restores_snapshot: bool,
+    /// Whether the machine restores a snapshot or migrates. Either may take long, and an operator should wait.
+    pub(super) rebuilds_state: bool,
     pub(super) machine_hangs: bool,
 }
 
@@ -83,20 +83,6 @@ impl ApplyLag {
 }
 
 impl Health {
-    pub(super) fn new(state: &State) -> Health {
-        Health {
-            own: None,
-            replays_until: state.node.commit(),
-            lag: ApplyLag::default(),
-            is_certificate_invalid: false,
-            next_second: 0,
-            told_in: Term(0),
-            reports: Reports::default(),
-            has_news: false,
-            shown: Box::default(),
-        }
-    }
-
     pub(super) fn own(&self) -> Option<Impairment> {
         self.own
     }
@@ -175,7 +161,7 @@ impl Health {
             self.lag = ApplyLag::default();
         }
         let restores =
-            signs.restores_snapshot || state.applied < self.replays_until || state.is_outvoted;
+            signs.rebuilds_state || state.applied < state.replays_until || state.is_outvoted;
         state.is_machine_behind = restores || signs.machine_hangs || self.lag.is_long;
         let all = [
             disk.is_full().then_some(Impairment::DiskFull),

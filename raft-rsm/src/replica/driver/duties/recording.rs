@@ -37,8 +37,6 @@ pub(super) struct Recording {
     /// Its `checksums` are updated only for a save.
     baseline: Baseline,
     confirmations: Confirmations,
-    /// The commit index at the start. The file stays as it is until the node has applied this entry.
-    replays_until: LogIndex,
     /// The end of the log at the start.
     last_at_start: LogIndex,
     /// The commands of this program, until it has shown that it can read the log.
@@ -73,7 +71,6 @@ impl Recording {
                 state.node.id(),
                 check.baseline.checksums.iter().copied(),
             ),
-            replays_until: state.node.commit(),
             last_at_start: state.node.last().index,
             commands: Some(check.commands.clone()),
             latest: None,
@@ -249,7 +246,7 @@ impl Recording {
     }
 
     fn wants_save(&self, state: &State) -> bool {
-        self.is_unsaved && state.applied >= self.replays_until && !state.is_unchecked()
+        self.is_unsaved && state.applied >= state.replays_until && !state.is_unchecked()
     }
 
     fn save(&mut self, snapshot: LogIndex, state: &mut State) {

@@ -1,8 +1,9 @@
 //! Decides when this node takes a snapshot. The applier then takes it (`applier/snapshot.rs`).
 //!
-//! A snapshot begins when a caller has asked for one, or when the log has grown enough
-//! (`snapshots/compaction.rs`). For a machine with a database of its own, `snapshots/database.rs`
-//! chooses between a whole snapshot, a stub, and a save without a snapshot. One snapshot is built at a time.
+//! A snapshot begins when a caller has asked for one, when the log has grown enough (`snapshots/compaction.rs`), or
+//! when a replay would take long (`snapshots/replay_time.rs`). For a machine with a database of its own,
+//! `snapshots/database.rs` chooses between a whole snapshot, a stub, and a save without a snapshot. One
+//! snapshot is built at a time.
 //!
 //! A leader's state can be ahead of its disk. A snapshot or a save then waits until the log on disk
 //! has all applied entries. Otherwise a crash could leave a database that is ahead of the log.
@@ -10,6 +11,7 @@
 mod compaction;
 mod database;
 mod refusal;
+mod replay_time;
 
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use raft_core::{Entries, EntryId, Input, LogIndex, SnapshotMeta};
 use self::compaction::{Compaction, LogExtent};
 use self::database::{Database, Situation};
 use self::refusal::Refusal;
+use self::replay_time::ReplayTime;
 use super::NEVER;
 use super::disk_space::DiskSpace;
 use super::snapshot_sending::SnapshotSending;
@@ -41,6 +44,12 @@ const SKIP_PAUSE: Duration = Duration::from_secs(1);
 /// All times are on the runtime's clock.
 pub(super) struct Snapshots {
     pub(super) compaction: Compaction,
+    replay_time: ReplayTime,
+    /// Whether `replay_time` can cause a snapshot. A [`crate::Database`] needs none, because it commits often.
+    limits_replay: bool,
+    /// Whether the snapshot in progress only shortens the replay. The log then stays as it is, so no follower needs
+    /// a snapshot because of it.
+    keeps_log: bool,
     pub(super) location: StateLocation,
     /// The last entry of the newest snapshot in storage.
     newest: Option<EntryId>,
@@ -67,7 +76,7 @@ pub(super) struct Snapshots {
     /// Set from a refused snapshot until the node has written an image.
     refusal: Option<Box<Refusal>>,
     /// The last entry of the snapshot that the applier must restore, and when the restore was requested.
-    restoring: Option<(EntryId, Duration)>,
+    restoring: Option<Box<(EntryId, Duration)>>,
     /// Whether a snapshot or a save has become due while the state was ahead of the disk, and the disk
     /// has not caught up since.
     waits_for_disk: bool,
@@ -85,6 +94,10 @@ impl Snapshots {
         let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };
         Snapshots {
             compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
+            replay_time: ReplayTime::new(state.node.last().index),
+            limits_replay: stored.location != StateLocation::Folder
+                && ReplayTime::applies(&state.options),
+            keeps_log: false,
             location: stored.location,
             newest: stored.snapshot,
             image_bytes: 0,
@@ -129,9 +142,22 @@ impl Snapshots {
             }
         }
         state.actions.extend(work.map(|work| Action::Queue(Box::new(work))));
-        // This duty needs no timer: its pauses last seconds, and the timer of the storage check causes a
-        // review every second.
-        NEVER
+        // The other pauses need no timer: they last seconds, and `has_plans` causes a review every second.
+        self.replay_due_at().filter(|at| state.now < *at).unwrap_or(NEVER)
+    }
+
+    fn replay_due_at(&self) -> Option<Duration> {
+        self.replay_time.due_at().filter(|_| self.limits_replay)
+    }
+
+    /// Records the machine's work on the entries that follow `State::applied`. Returns whether the duty must run.
+    pub(super) fn machine_worked(&mut self, micros: u32, state: &State) -> bool {
+        let due_at = self.replay_due_at();
+        if !self.replay_time.add(state.applied, micros) {
+            // A snapshot in progress has only waited behind these entries so far.
+            self.building_since = state.now;
+        }
+        due_at != self.replay_due_at()
     }
 
     /// Returns whether a snapshot or a save may be due, or the applier is restoring a snapshot.
@@ -177,11 +203,12 @@ impl Snapshots {
         let now = state.now;
         let log = self.measure_log(state, disk);
         self.is_applied = self.is_applied_in(&log);
+        let replays_long = self.replay_due_at().is_some_and(|at| at <= now);
         let node = Situation {
             now,
             active_version: state.in_force.machine,
             image_bytes: self.is_applied.then_some(self.image_bytes),
-            has_grown: self.compaction.is_due(&log),
+            has_grown: self.compaction.is_due(&log) || replays_long,
             is_awaited: self.location != StateLocation::Folder && sending.live_follower_waits(now),
             log_bytes: log.bytes,
             streamed_bytes: sending.streamed_bytes(),
@@ -228,6 +255,8 @@ impl Snapshots {
         };
         self.compaction.building(&log);
         self.building_since = now;
+        self.keeps_log = replays_long && !self.compaction.has_grown(&log) && !is_requested;
+        self.replay_time.covered(state.queued);
         Some(work)
     }
 
@@ -264,8 +293,13 @@ impl Snapshots {
                 database.keep(state.after(took), was_requested);
             }
         }
-        state.node.step(Input::SnapshotTaken(meta));
-        self.compaction.taken(image_bytes);
+        if self.keeps_log {
+            self.compaction.taken_beside_log(image_bytes);
+        } else {
+            state.node.step(Input::SnapshotTaken(meta));
+            self.compaction.taken(image_bytes);
+        }
+        self.replay_time.pause(took, state.now);
         self.stored(last, image_bytes);
     }
 
@@ -352,7 +386,9 @@ impl Snapshots {
 
     /// Records that the applier must restore the snapshot up to `last`.
     pub(super) fn restoring(&mut self, last: EntryId, now: Duration) {
-        self.restoring = Some((last, self.restoring.map_or(now, |(_, since)| since)));
+        let since = self.restoring.as_deref().map_or(now, |(_, since)| *since);
+        self.restoring = Some(Box::new((last, since)));
+        self.replay_time.covered(last.index);
         if let Some(database) = &mut self.database {
             database.saving();
         }
@@ -363,16 +399,17 @@ impl Snapshots {
     pub(super) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &State) {
         self.stored(last, image_bytes);
         self.compaction.restored(image_bytes, state.log_bytes);
-        let Some((wanted, since)) = self.restoring.take() else { return };
+        let Some((wanted, since)) = self.restoring.take().map(|it| *it) else { return };
         if let (Some(database), STUB_BYTES) = (&mut self.database, image_bytes) {
             database.found_stub();
         } else if image_bytes > 0 {
             let node = state.node.id();
             let took = state.now.saturating_sub(since);
             tracing::info!(%node, %last, image_bytes, ?took, "restored the state from a snapshot");
+            self.replay_time.pause(took, state.now);
         }
         // The applier may still have to restore a newer snapshot.
-        self.restoring = (wanted > last).then_some((wanted, state.now));
+        self.restoring = (wanted > last).then(|| Box::new((wanted, state.now)));
     }
 
     pub(super) fn is_restoring(&self) -> bool {
@@ -427,6 +464,28 @@ mod tests {
             snapshots.run(&mut state, &mut Callers::default(), &disk, &SnapshotSending::new(0));
             assert_eq!(state.actions.len(), begun);
         }
+    }
+
+    #[test]
+    fn long_work_causes_a_snapshot_that_keeps_a_short_log() {
+        let keeps_log = |ratio, log_bytes| {
+            let mut state = leader();
+            state.options_mut().snapshot_log_ratio = ratio;
+            state.log_bytes = log_bytes;
+            let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
+            snapshots.machine_worked(u32::MAX, &state);
+            // With this backlog, the size of the log alone causes no snapshot.
+            for _ in 0..10 {
+                state.propose(command(1)).unwrap();
+            }
+            let disk = DiskSpace::new(None);
+            snapshots.run(&mut state, &mut Callers::default(), &disk, &SnapshotSending::new(0));
+            state.actions.pop().map(|_| snapshots.keeps_log)
+        };
+        assert_eq!(
+            [keeps_log(2, 0), keeps_log(2, 1 << 30), keeps_log(3, 0)],
+            [Some(true), Some(false), None]
+        );
     }
 
     #[test]

@@ -110,7 +110,8 @@ fn refused_read_fails_only_its_own_queries() {
     queries.wait_for_read(ReadId(1), one);
     queries.wait_for_read(ReadId(2), other);
     let refusal = Read { id: ReadId(1), index: Err(ReadRefused::LostLeader) };
-    queries.take_read(refusal);
+    let leaderless = queries.take_read(refusal);
+    queries.fail(leaderless, &QueryError::Superseded);
     for one in &mut refused {
         assert_eq!(answer(one), Some(Err(QueryError::Superseded)));
     }

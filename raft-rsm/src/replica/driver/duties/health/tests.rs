@@ -6,7 +6,7 @@ use crate::replica::driver::duties::priorities::Priorities;
 use crate::replica::driver::duties::succession::{Reason, Succession, View};
 use crate::replica::driver::fixtures::*;
 
-const RESTORES: Signs = Signs { restores_snapshot: true, machine_hangs: false };
+const RESTORES: Signs = Signs { rebuilds_state: true, machine_hangs: false };
 
 /// Node 1 with the duty, and the cores of the nodes 2 and 3.
 struct Stand {
@@ -26,7 +26,7 @@ impl Stand {
     fn leader() -> Stand {
         let (state, others) = leader_with_followers();
         let mut stand = Stand {
-            health: Health::new(&state),
+            health: Health::default(),
             priorities: Priorities::new(&state),
             state,
             others,
@@ -133,7 +133,7 @@ fn full_leader_hands_over_only_if_a_majority_has_room() {
 fn leader_that_lags_under_its_own_load_stays() {
     let mut stand = Stand::leader();
     stand.health.lag.is_long = true;
-    stand.health.replays_until = LogIndex::ZERO;
+    stand.state.replays_until = LogIndex::ZERO;
     stand.state.applied = LogIndex::ZERO;
     assert_eq!((stand.run(), stand.health.own()), (None, Some(Impairment::Lagging)));
     stand.state.up_to_date_in = None;
@@ -196,7 +196,7 @@ fn report_ends_if_the_follower_does_not_repeat_it() {
 fn node_restores_until_it_has_applied_its_log_again() {
     let mut stand = Stand::follower();
     stand.state.applied = LogIndex::ZERO;
-    stand.health = Health::new(&stand.state);
+    stand.health = Health::default();
     stand.run();
     assert_eq!(stand.health.own(), Some(Impairment::Restoring));
     stand.state.applied = stand.state.node.commit();

@@ -85,6 +85,10 @@ impl Compaction {
 
     /// Returns whether to begin a snapshot now.
     pub(crate) fn is_due(&self, log: &LogExtent) -> bool {
+        self.state == State::Idle && self.has_grown(log) && log.is_worth_it()
+    }
+
+    pub(crate) fn has_grown(&self, log: &LogExtent) -> bool {
         let growth = log.bytes.saturating_sub(self.floor_bytes);
         // A high `ratio` lets the log grow long, but the log must leave room for the next image. That image
         // may be as large as the present image and the log together. So `ratio` applies only while the free
@@ -93,8 +97,7 @@ impl Compaction {
         let used_bytes = self.image_bytes.saturating_add(log.bytes);
         let has_room = log.free_bytes.is_some_and(|free| free / 2 >= used_bytes);
         let ratio = if has_room { self.ratio.into() } else { 1 };
-        let has_grown = growth > self.growth_bytes_max.max(self.image_bytes.saturating_mul(ratio));
-        self.state == State::Idle && has_grown && log.is_worth_it()
+        growth > self.growth_bytes_max.max(self.image_bytes.saturating_mul(ratio))
     }
 
     pub(crate) fn is_building(&self) -> bool {
@@ -115,6 +118,12 @@ impl Compaction {
     pub(crate) fn taken(&mut self, image_bytes: u64) {
         self.image_bytes = image_bytes;
         self.state = State::BeforeWrite;
+    }
+
+    /// Like [`Compaction::taken`], for a snapshot that leaves the log as it is.
+    pub(crate) fn taken_beside_log(&mut self, image_bytes: u64) {
+        self.image_bytes = image_bytes;
+        self.state = State::Idle;
     }
 
     /// Records that the machine was restored from a snapshot. `image_bytes` is 0 if no image was

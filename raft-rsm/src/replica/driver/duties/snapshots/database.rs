@@ -37,7 +37,7 @@ pub(super) struct Situation {
     /// The size of the newest snapshot's image, in bytes, or 0 if the size is not known. `None` if the node
     /// has no snapshot, or has not yet applied all entries that the snapshot covers.
     pub(super) image_bytes: Option<u64>,
-    /// Whether the log has grown enough for a compaction.
+    /// Whether the log has grown enough for a compaction, or its replay would take long.
     pub(super) has_grown: bool,
     /// Whether a responsive follower is waiting for a snapshot.
     pub(super) is_awaited: bool,
