@@ -70,10 +70,8 @@ impl Server {
 
 /// Returns the path of `kv-example`. By default, it is in the directory of this program.
 pub(super) fn program(given: Option<&Path>) -> Result<PathBuf> {
-    let mut dir = std::env::current_exe()?;
-    // Cargo puts benchmarks into `deps`, one level below the programs.
-    while dir.pop() && dir.ends_with("deps") {}
-    let path = std::path::absolute(given.unwrap_or(&dir.join("kv-example")))?;
+    let beside = std::env::current_exe()?.with_file_name("kv-example");
+    let path = std::path::absolute(given.unwrap_or(&beside))?;
     ensure!(
         path.is_file(),
         "there is no program {}; build it with `cargo build --release -p kv-example`",

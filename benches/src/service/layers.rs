@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Result;
 
 use super::contestant::{Cluster, Settings};
-use super::kv::{self, Kv};
+use super::kv::Kv;
 use super::load::{self, Load, PAYLOAD_BYTES};
 use super::process::runtime;
 use super::replicas::{Replicas, options, storages};
@@ -26,14 +26,15 @@ pub fn in_one_process(nodes: u64) -> Result<impl Fn(usize, u64) -> Result<()>> {
     })
 }
 
-/// Starts three processes of `kv-example`. The returned function runs a write load on them. Its arguments are
-/// the number of clients, and the total number of puts to send. Dropping the function ends the processes.
+/// Starts this program three times, with the command line of a node of `kv-example`. The returned function
+/// runs a write load on the nodes. Its arguments are the number of clients, and the total number of puts to
+/// send. Dropping the function ends the processes.
 ///
 /// # Errors
-/// `kv-example` has not been built, or its nodes do not form a cluster.
+/// The nodes do not form a cluster.
 pub fn in_three_processes() -> Result<impl Fn(usize, u64) -> Result<()>> {
     let runtime = runtime()?;
-    let kv = runtime.block_on(Kv::start(&kv::program(None)?))?;
+    let kv = runtime.block_on(Kv::start(&std::env::current_exe()?))?;
     let connections = runtime.block_on(kv.connect_and_fill())?;
     Ok(move |clients, puts| {
         let _keep_running = &kv;
