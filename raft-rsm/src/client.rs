@@ -85,8 +85,8 @@ pub struct ClientOptions {
     /// `call_timeout`, which takes 30 s if an answer has exceeded that time. So the same options suit a local
     /// cluster, where the client should soon leave a node that hangs, and a distant one.
     ///
-    /// With `None`, the client does not extend calls to one given node, such as [`Client::status`]. A client of
-    /// hosts extends only its calls to groups.
+    /// With `None`, a query that has timed out at two nodes gets the longest limit, and the client does not extend
+    /// calls to one given node, such as [`Client::status`]. A client of hosts extends only its calls to groups.
     pub call_timeout_max: Option<Duration>,
     /// The pause after the first round without success. Default: 10 ms. In one round, the client
     /// calls each known node once. Each further pause is twice as long, up to `backoff_max`. The

@@ -83,6 +83,13 @@ impl Extension {
         self.needed(self.call_timeout, 2_u32.saturating_pow(doublings))
     }
 
+    /// The same for the timeouts of one query, which any node can answer. If several nodes have not, the query is
+    /// probably slow. Each further attempt that ends early would hold up the commands at its node in vain.
+    pub(super) fn of_query_after(&self, timeouts: u32) -> Duration {
+        let is_slow = self.timeouts_ignored > 0 && timeouts >= self.timeouts_ignored;
+        if is_slow { self.max } else { self.after(timeouts) }
+    }
+
     /// Returns whether a call that has failed after `took` counts as a timeout. The connector's clock may run a
     /// little faster than the client's.
     pub(super) fn is_timeout(&self, took: Duration) -> bool {

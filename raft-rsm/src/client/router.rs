@@ -334,7 +334,14 @@ impl Router {
                             if search.was_attempted() { None } else { self.start_over() };
                         return Err(search.time_out(disagreement));
                     }
-                    let extension = self.extension.after(timeouts);
+                    let extension = match plan.class {
+                        Some(Class::Query(RequiredNode::AnyMember | RequiredNode::AnyNode)) => {
+                            self.extension.of_query_after(timeouts)
+                        }
+                        Some(Class::Query(RequiredNode::Leader) | Class::Command) | None => {
+                            self.extension.after(timeouts)
+                        }
+                    };
                     let outcome =
                         self.call(search.node(), request, &plan, now, left, extension).await;
                     let took = self.runtime.now().saturating_sub(now);

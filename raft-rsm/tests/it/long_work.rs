@@ -63,8 +63,9 @@ fn start(id: u64, snapshot_time: Duration, migration: Receiver<()>) -> (Raft<Slo
     let storage = Arc::new(MemoryStorage::new(Configuration::new([id], [])));
     let transport =
         MemoryNetwork::new(Arc::clone(&clock) as _, MemoryOptions::default()).transport(id);
-    let started =
-        Raft::start(Options::new(id), machine, storage, transport, Arc::clone(&clock) as _);
+    let mut options = Options::new(id);
+    options.core.limits.kept_entries_max = 0;
+    let started = Raft::start(options, machine, storage, transport, Arc::clone(&clock) as _);
     (block_on(started).unwrap(), clock)
 }
 
@@ -84,6 +85,20 @@ fn long_migration_is_no_hang() {
     assert!(migrates().is_some() && !raft.status().machine_hangs);
     drop(end);
     eventually("its end", || raft.status().impaired.is_empty().then_some(()));
+    block_on(raft.shutdown());
+}
+
+#[test]
+fn request_compacts_the_log_that_long_work_has_kept() {
+    let (raft, _) = start(9204, Duration::ZERO, channel().1);
+    eventually("the version", || (raft.status().version == 2).then_some(()));
+    for time in [Duration::ZERO; 20].into_iter().chain([Duration::from_secs(4); 3]) {
+        block_on(raft.propose(time)).unwrap();
+    }
+    eventually("a snapshot", || raft.status().snapshot);
+    let kept_bytes = raft.status().log_bytes;
+    block_on(raft.snapshot()).unwrap();
+    eventually("a shorter log", || (raft.status().log_bytes < kept_bytes / 2).then_some(()));
     block_on(raft.shutdown());
 }
 

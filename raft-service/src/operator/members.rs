@@ -168,13 +168,15 @@ pub(super) async fn change_in_turn(
     ends_at: Instant,
 ) -> Result<Configuration, ClientError> {
     let mut changing = std::pin::pin!(client.change_membership(change, left(ends_at)));
-    if let Ok(changed) = tokio::time::timeout(TELL_AFTER, &mut changing).await {
-        return changed;
+    loop {
+        if let Ok(changed) = tokio::time::timeout(TELL_AFTER, &mut changing).await {
+            return changed;
+        }
+        if let Some(reason) = client.last_failure() {
+            stdio::tell(&format!("note: waiting; the latest attempt: {reason}"));
+            return changing.await;
+        }
     }
-    if let Some(reason) = client.last_failure() {
-        stdio::tell(&format!("note: waiting; the latest attempt: {reason}"));
-    }
-    changing.await
 }
 
 pub(super) fn change_failure(cluster: &Addresses, error: &ClientError) -> Failure {

@@ -328,6 +328,14 @@ async fn slow_query_succeeds_but_query_at_keeps_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_query_runs_at_most_three_times() {
+    for cost in [1500 * MS, 4 * SECOND] {
+        let client = connect(&model(cost), 0);
+        assert_eq!(timeout(cost + 2100 * MS, client.query(&())).await, Ok(Ok(())));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn queries_leave_a_node_that_answers_slowly() {
     let model = model(1500 * MS);
     let client = connect(&model, 0);

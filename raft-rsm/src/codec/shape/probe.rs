@@ -70,7 +70,7 @@ pub(super) enum Key {
     Name(&'static str),
 }
 
-/// What a type has asked the deserializer for.
+/// A call that a type has made to the deserializer.
 #[derive(Copy, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Request {
     pub(super) kind: Kind,

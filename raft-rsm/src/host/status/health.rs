@@ -126,6 +126,7 @@ fn is_behind(status: &Status, need: Need) -> bool {
 fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Option<Warning> {
     let members = &status.configuration;
     let lags_itself = status.catching_up.iter().any(|it| it.id == status.id);
+    let tries_migration = status.migration_trial.as_ref().is_some_and(|it| it.failure.is_none());
     let stalled = status.catching_up.iter().find(|it| it.stalled.is_some());
     let lagging = status.catching_up.iter().map(|it| it.id).chain(status.silent.iter().copied());
     // Do not warn about a voter whose host is down. `HostStatus::without_contact` reports that host once,
@@ -137,7 +138,7 @@ fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Optio
         Some(Warning::Trouble(Trouble::NoLeader))
     } else if is_behind(status, need) || lags_itself {
         Some(Warning::Behind)
-    } else if status.impaired.contains(&(status.id, Impairment::Restoring)) {
+    } else if tries_migration || status.impaired.contains(&(status.id, Impairment::Restoring)) {
         Some(Warning::Restoring)
     } else if need == Need::Unknown && members.voters().len() > 1 {
         Some(Warning::Uncompared)

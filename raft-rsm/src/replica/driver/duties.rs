@@ -314,6 +314,8 @@ impl Duties {
         let ticks_at =
             if self.upgrade.is_trying(state) { NEVER } else { self.tick_entries.run(state) };
         self.follow_priority(state);
+        self.snapshots.is_state_suspect =
+            self.recording.as_ref().is_some_and(|it| it.has_differed());
         let deadlines = [
             disk_at,
             followers_at,

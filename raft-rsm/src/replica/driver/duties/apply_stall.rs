@@ -131,7 +131,9 @@ impl ApplyStall {
         applier: &Queue,
         snapshots: &Snapshots,
     ) -> Option<LogIndex> {
-        self.is_migrating = applier.is_migrating();
+        let was_migrating = std::mem::replace(&mut self.is_migrating, applier.is_migrating());
+        // The time of a migration does not count against the entry that has waited for it.
+        self.current.take_if(|_| was_migrating && !self.is_migrating);
         let completed = state.applied.max(applier.applied());
         let is_applying = state.applied < state.queued && !snapshots.is_restoring();
         let leads = state.leads().then(|| state.node.term());

@@ -313,7 +313,7 @@ impl Duties {
         self.snapshots.taken(meta, image_bytes, state, callers);
     }
 
-    pub(crate) fn snapshot_skipped(&mut self, state: &State, callers: &mut Callers) {
+    pub(crate) fn snapshot_skipped(&mut self, state: &mut State, callers: &mut Callers) {
         self.snapshots.skipped(state, callers);
     }
 

@@ -89,6 +89,12 @@ impl Recording {
         self.baseline.accepted.is_some_and(|it| it.agreed_at.is_none_or(|agreed| index <= agreed))
     }
 
+    /// Returns whether this node has given other responses since its last snapshot than a voter, or than in their
+    /// first run.
+    pub(super) fn has_differed(&self) -> bool {
+        !self.baseline.differing.is_empty()
+    }
+
     pub(super) fn publish(&self, status: &mut Status) {
         status.replay_differs_at = self.confirmations.differs_at;
         status.diverged = status.diverged.or(self.tolerated);

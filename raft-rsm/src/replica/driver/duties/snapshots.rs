@@ -50,6 +50,11 @@ pub(super) struct Snapshots {
     /// Whether the snapshot in progress only shortens the replay. The log then stays as it is, so no follower needs
     /// a snapshot because of it.
     keeps_log: bool,
+    /// The newest snapshot, if it has left the log as it was.
+    uncompacted: Option<Box<SnapshotMeta>>,
+    /// Whether the program may be wrong. A long replay then causes no snapshot, so that the operator has time to
+    /// start the previous program.
+    pub(super) is_state_suspect: bool,
     pub(super) location: StateLocation,
     /// The last entry of the newest snapshot in storage.
     newest: Option<EntryId>,
@@ -98,6 +103,8 @@ impl Snapshots {
             limits_replay: stored.location != StateLocation::Folder
                 && ReplayTime::applies(&state.options),
             keeps_log: false,
+            uncompacted: None,
+            is_state_suspect: false,
             location: stored.location,
             newest: stored.snapshot,
             image_bytes: 0,
@@ -203,7 +210,10 @@ impl Snapshots {
         let now = state.now;
         let log = self.measure_log(state, disk);
         self.is_applied = self.is_applied_in(&log);
-        let replays_long = self.replay_due_at().is_some_and(|at| at <= now);
+        let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
+        let is_sending = sending.are_running() || sending.live_follower_waits(now);
+        let wants_short_replay = self.replay_due_at().is_some_and(|at| at <= now);
+        let replays_long = wants_short_replay && may_fit && !is_sending && !self.is_state_suspect;
         let node = Situation {
             now,
             active_version: state.in_force.machine,
@@ -220,14 +230,13 @@ impl Snapshots {
         };
         // Only another attempt can show that the cause of a refusal is gone. A streamed transfer is such an
         // attempt too.
-        let streams = self.location == StateLocation::Folder
-            && (sending.are_running() || sending.live_follower_waits(now));
+        let streams = self.location == StateLocation::Folder && is_sending;
         let wants_whole = wants_whole || (self.refusal.is_some() && !streams);
-        self.has_plans =
-            wants_whole || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
+        self.has_plans = wants_whole
+            || wants_short_replay
+            || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
         let mut is_due = wants_whole && now >= self.paused_until.max(self.refuses_until());
         let is_requested = callers.wait_for_next_snapshot();
-        let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
         if is_due && !is_requested && !may_fit && now < self.try_at {
             // The snapshot probably does not fit, and an attempt would leave no space for the log.
             warn_of_full_disk(state);
@@ -293,19 +302,24 @@ impl Snapshots {
                 database.keep(state.after(took), was_requested);
             }
         }
+        self.stored(last, image_bytes);
         if self.keeps_log {
+            self.uncompacted = Some(Box::new(meta));
             self.compaction.taken_beside_log(image_bytes);
         } else {
             state.node.step(Input::SnapshotTaken(meta));
             self.compaction.taken(image_bytes);
         }
         self.replay_time.pause(took, state.now);
-        self.stored(last, image_bytes);
     }
 
     /// Records that no snapshot was taken, because there was nothing new to store.
-    pub(super) fn skipped(&mut self, state: &State, callers: &mut Callers) {
+    pub(super) fn skipped(&mut self, state: &mut State, callers: &mut Callers) {
         self.compaction.skipped();
+        if let Some(meta) = self.uncompacted.take_if(|_| !self.keeps_log) {
+            state.node.step(Input::SnapshotTaken(*meta));
+            self.compaction.taken(self.image_bytes);
+        }
         if let Some(database) = &mut self.database {
             // The applier may have skipped the snapshot because the database is ahead of the entries that are
             // known to be committed. An immediate second attempt would be skipped too, so the node pauses.
@@ -371,6 +385,7 @@ impl Snapshots {
     pub(super) fn stored(&mut self, last: EntryId, image_bytes: u64) {
         if last.index >= self.last().index {
             self.newest = Some(last);
+            self.uncompacted = None;
             if image_bytes > 0 {
                 self.image_bytes = image_bytes;
             }
@@ -448,110 +463,4 @@ fn warn_of_full_disk(state: &State) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::replica::driver::fixtures::*;
-
-    #[test]
-    fn snapshot_is_delayed_only_if_the_free_space_is_known() {
-        for (free_bytes, begun) in [(Some(1 << 40), 0), (None, 1), (Some(u64::MAX - 99), 1)] {
-            let mut state = leader();
-            let disk = DiskSpace::new(free_bytes);
-            let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-            snapshots.restored(EntryId::ZERO, 1 << 30, &state);
-            state.applied = state.node.last().index;
-            state.log_bytes = 3 << 29;
-            snapshots.run(&mut state, &mut Callers::default(), &disk, &SnapshotSending::new(0));
-            assert_eq!(state.actions.len(), begun);
-        }
-    }
-
-    #[test]
-    fn long_work_causes_a_snapshot_that_keeps_a_short_log() {
-        let keeps_log = |ratio, log_bytes| {
-            let mut state = leader();
-            state.options_mut().snapshot_log_ratio = ratio;
-            state.log_bytes = log_bytes;
-            let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-            snapshots.machine_worked(u32::MAX, &state);
-            // With this backlog, the size of the log alone causes no snapshot.
-            for _ in 0..10 {
-                state.propose(command(1)).unwrap();
-            }
-            let disk = DiskSpace::new(None);
-            snapshots.run(&mut state, &mut Callers::default(), &disk, &SnapshotSending::new(0));
-            state.actions.pop().map(|_| snapshots.keeps_log)
-        };
-        assert_eq!(
-            [keeps_log(2, 0), keeps_log(2, 1 << 30), keeps_log(3, 0)],
-            [Some(true), Some(false), None]
-        );
-    }
-
-    #[test]
-    fn refused_snapshot_is_tried_less_and_less_often() {
-        let mut state = leader();
-        let mut callers = Callers::default();
-        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let disk = DiskSpace::new(None);
-        let unfit =
-            UnfitState { state_type: "State", problem: crate::codec::check::Unfit::NoThread };
-        state.applied = state.node.last().index;
-        state.log_bytes = 1 << 40;
-        let mut attempts = Vec::new();
-        for second in 0..12_000 {
-            snapshots.run(&mut state, &mut callers, &disk, &SnapshotSending::new(0));
-            if state.actions.pop().is_some() {
-                attempts.push(second);
-                snapshots.refused(&unfit, &disk, &state, &mut callers);
-            }
-            state.now += SECOND;
-        }
-        assert_eq!(attempts[..5], [0, 1, 3, 7, 15]);
-        assert_eq!(attempts[12..], [4095, 7695, 11_295]);
-    }
-
-    #[test]
-    fn caller_during_a_snapshot_waits_for_the_next_one() {
-        let mut state = leader();
-        let mut callers = Callers::default();
-        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let disk = DiskSpace::new(None);
-        let sending = SnapshotSending::new(0);
-        let (first, mut first_receipt) = caller();
-        let (second, mut second_receipt) = caller();
-        for caller in [first, second] {
-            callers.add_snapshot(caller, &state);
-            snapshots.run(&mut state, &mut callers, &disk, &sending);
-            assert_eq!(state.actions.len(), 1);
-        }
-        snapshots.does_not_fit(9, &state, &mut callers);
-        assert_eq!(
-            (first_receipt.error(), second_receipt.result()),
-            (Some(SnapshotError::DiskFull), None)
-        );
-        snapshots.run(&mut state, &mut callers, &disk, &sending);
-        assert_eq!(state.actions.len(), 2);
-        snapshots.skipped(&state, &mut callers);
-        assert_eq!(second_receipt.error(), Some(SnapshotError::NothingApplied));
-    }
-
-    #[test]
-    fn snapshot_fails_if_the_state_is_ahead_of_a_full_disk() {
-        let mut state = leader();
-        let mut callers = Callers::default();
-        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let mut disk = DiskSpace::new(Some(0));
-        let sending = SnapshotSending::new(0);
-        let (caller, mut receipt) = caller();
-        state.queued = state.queued.next();
-        state.writing_since = Some(state.now);
-        callers.add_snapshot(caller, &state);
-        disk.run(&mut state);
-        snapshots.run(&mut state, &mut callers, &disk, &sending);
-        assert_eq!(receipt.result(), None);
-        state.now += state.election_timeout() * 2;
-        snapshots.run(&mut state, &mut callers, &disk, &sending);
-        assert_eq!(receipt.error(), Some(SnapshotError::DiskFull));
-    }
-}
+mod tests;

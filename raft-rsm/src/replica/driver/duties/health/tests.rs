@@ -133,7 +133,6 @@ fn full_leader_hands_over_only_if_a_majority_has_room() {
 fn leader_that_lags_under_its_own_load_stays() {
     let mut stand = Stand::leader();
     stand.health.lag.is_long = true;
-    stand.state.replays_until = LogIndex::ZERO;
     stand.state.applied = LogIndex::ZERO;
     assert_eq!((stand.run(), stand.health.own()), (None, Some(Impairment::Lagging)));
     stand.state.up_to_date_in = None;
@@ -196,7 +195,7 @@ fn report_ends_if_the_follower_does_not_repeat_it() {
 fn node_restores_until_it_has_applied_its_log_again() {
     let mut stand = Stand::follower();
     stand.state.applied = LogIndex::ZERO;
-    stand.health = Health::default();
+    stand.state.replays_until = stand.state.node.commit();
     stand.run();
     assert_eq!(stand.health.own(), Some(Impairment::Restoring));
     stand.state.applied = stand.state.node.commit();
