@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `compare` | the program `compare`: its command line, scenarios and report |
 //! | `growth` | the program `growth` |
+//! | `large` | the program `large` |
 //! | `overload` | the program `overload` |
 //! | `layers` | the clusters for the criterion benchmark `service` |
 //! | `contestant` | the interfaces, settings and checks that all implementations share |
@@ -31,6 +32,7 @@ mod growth;
 mod hosts;
 mod http;
 mod kv;
+mod large;
 mod layers;
 mod load;
 mod network;
@@ -46,5 +48,6 @@ mod threads_node;
 
 pub use self::compare::compare;
 pub use self::growth::growth;
+pub use self::large::large;
 pub use self::layers::{in_one_process, in_three_processes};
 pub use self::overload::overload;
