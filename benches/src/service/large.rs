@@ -93,19 +93,20 @@ async fn snapshots(map: &str, keys: u64) -> Result<()> {
         }
     }
 
-    nodes.servers.kill(follower)?;
-    nodes.servers.restart(follower)?;
-    nodes.measure("restart", &[follower], state_bytes, nodes.settle()).await?;
-
-    nodes.servers.kill(follower)?;
+    // Unlike a restarted follower, a paused one still has the memory that its allocator has kept.
+    let missed_after = nodes.settle().await?.applied;
+    nodes.signal(follower, Signal::STOP)?;
+    sleep(Duration::from_secs(10)).await;
     try_join_all((0..5000).map(|number| nodes.write(number % keys, Duration::ZERO))).await?;
-    let leader = nodes.client().status(id(2)).await?.leader.context("there is no leader")?;
-    let sent = nodes.client().snapshot(leader, WAIT_MAX).await?;
-    nodes.servers.restart(follower)?;
+    try_join_all([1 - follower, 2].map(|node| nodes.client().snapshot(id(node), WAIT_MAX))).await?;
+    nodes.signal(follower, Signal::CONT)?;
     nodes.measure("catch-up", &[follower], state_bytes, nodes.settle()).await?;
     let received = nodes.client().status(id(follower)).await?.snapshot;
-    ensure!(received == Some(sent), "the follower has caught up without the snapshot");
-    Ok(())
+    ensure!(received.is_some_and(|it| it.index > missed_after), "the follower got no snapshot");
+
+    nodes.servers.kill(follower)?;
+    nodes.servers.restart(follower)?;
+    nodes.measure("restart", &[follower], state_bytes, nodes.settle()).await
 }
 
 async fn restart(name: &str, signal: Signal, load: Duration) -> Result<()> {
@@ -116,9 +117,7 @@ async fn restart(name: &str, signal: Signal, load: Duration) -> Result<()> {
     });
     let commands = stream::iter(writes).buffered(64).try_collect::<Vec<()>>().await?.len();
     nodes.write(1, Duration::ZERO).await?;
-    for process in nodes.servers.ids() {
-        kill_process(Pid::from_raw(process.try_into()?).context("a node has no id")?, signal)?;
-    }
+    NODES.into_iter().try_for_each(|node| nodes.signal(node, signal))?;
     for node in NODES {
         until(async || nodes.servers.resident_bytes(node).err()).await?;
         nodes.servers.kill(node)?;
@@ -154,6 +153,11 @@ impl Nodes {
 
     fn client(&self) -> &Client<Accounts> {
         self.session.client()
+    }
+
+    fn signal(&self, node: usize, signal: Signal) -> Result<()> {
+        let process = Pid::from_raw(self.servers.ids()[node].try_into()?);
+        Ok(kill_process(process.context("the node has no process")?, signal)?)
     }
 
     async fn write(&self, number: u64, sleep: Duration) -> Result<()> {
