@@ -71,8 +71,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a frozen view of the state.
     ///
-    /// Commands wait until this method returns, so it must be cheap: use a persistent map or reference
-    /// counts. The node writes the view to disk while it applies further commands. [`crate::checked_snapshot_of`] and
+    /// Commands wait until this method returns, so it must be cheap: use
+    /// [persistent collections](crate::guide::state_machine#large-states), such as `imbl::OrdMap`.
+    /// The node writes the view to disk while it applies further commands. [`crate::checked_snapshot_of`] and
     /// [`crate::restore_into`] do the work of this method and of [`StateMachine::restore`], if the state
     /// implements the `serde` traits.
     fn snapshot(&self) -> Box<dyn SnapshotView>;
@@ -384,13 +385,13 @@ pub type Authorization<C> = Arc<dyn Fn(Option<&Principal>, &C) -> Result<(), Str
 /// An error in the second step always stops the node.
 ///
 /// ```
-/// use std::collections::BTreeMap;
+/// use imbl::OrdMap;
 /// use raft_rsm::Restorer;
 ///
-/// struct Prices(BTreeMap<String, u64>);
+/// struct Prices(OrdMap<String, u64>);
 ///
 /// let restorer = Restorer::new(|image| {
-///     let mut new = BTreeMap::new();
+///     let mut new = OrdMap::new();
 ///     raft_rsm::restore_into(&mut new, image)?;
 ///     Ok(move |prices: &mut Prices| {
 ///         prices.0 = new;

@@ -26,8 +26,8 @@ use crate::{SnapshotView, versions};
 /// view that writes the clone with `postcard` and reads it back. [`restore_into`] reads the image.
 ///
 /// No command is applied while the state is being cloned. So a large state should be cheap to clone: use a
-/// persistent collection, or an `Arc` that `apply` changes through `Arc::make_mut`. The image is streamed, and
-/// is never in memory as a whole.
+/// [persistent collection](crate::guide::state_machine#large-states), such as `imbl::OrdMap`. The image is
+/// streamed, and is never in memory as a whole.
 ///
 /// postcard can write some types that it cannot read, such as `serde_json::Value`. So the view decodes the
 /// image while it writes it, which needs memory for one more copy of the state. If the image cannot be
@@ -39,12 +39,11 @@ use crate::{SnapshotView, versions};
 /// [refused]: crate::guide::types#a-refused-snapshot
 ///
 /// ```
-/// # use std::collections::BTreeMap;
-/// let stock = BTreeMap::from([("bolt".to_owned(), 7_u64)]);
+/// let stock = imbl::OrdMap::unit("bolt".to_owned(), 7_u64);
 /// let mut image = Vec::new();
 /// raft_rsm::checked_snapshot_of(&stock).write_to(&mut image)?;
 ///
-/// let mut restored = BTreeMap::new();
+/// let mut restored = imbl::OrdMap::<String, u64>::new();
 /// raft_rsm::restore_into(&mut restored, &mut image.as_slice())?;
 /// assert_eq!(restored, stock);
 /// # Ok::<(), std::io::Error>(())
