@@ -13,7 +13,8 @@
 //! | `watch.rs`, `ports.rs` | check the safety of Raft in each group |
 //! | `liveness.rs` | checks that groups recover without requests |
 //! | `story.rs`, `chain.rs` | the clients, the operators and the machine of `raft-sim hosts` |
-//! | `story/departure.rs` | checks that a planned departure leaves no command in doubt |
+//! | `story/departure.rs` | checks that a planned departure fails no read, and leaves no command in doubt |
+//! | `story/starts.rs` | checks the first stale read of a restarted replica |
 //! | `story/operations.rs`, `story/space.rs` | check that the procedures of the manual do what they promise |
 //! | `story/mishaps.rs` | the same with second operators, used ids, returning machines and hidden damage |
 //! | `story/rollout.rs` | checks that a replica with a changed machine stays out |

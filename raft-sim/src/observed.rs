@@ -3,19 +3,24 @@
 //!
 //! - `machine.rs`, `storage.rs`: the wrappers.
 //! - `ledger.rs`: the log entries that the state machines have received.
+//! - `effort.rs`: the time that the calls of a slow state machine take.
+//! - `replay.rs`: reports a query that a restarted node answers too early.
 //! - `refusals.rs`: injects refused snapshots, and reports real ones.
 //! - `database.rs`: keeps the saved state of a state machine on the simulated disk.
 //! - `folder.rs`: the same for a state machine that makes database commits, in the folder that its node
 //!   provides.
 
 mod database;
+mod effort;
 mod folder;
 mod ledger;
 mod machine;
 mod refusals;
+mod replay;
 mod storage;
 
 pub(crate) use self::database::{DATABASE_FAILED, Database};
+pub(crate) use self::effort::AFTER_LONG_WORK;
 pub(crate) use self::folder::{FOLDER_FILE, Features, Folder, last_in_file};
 pub(crate) use self::ledger::Ledger;
 pub use self::ledger::Told;
@@ -27,6 +32,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use raft_rsm::raft_core::{EntryId, NodeId};
 
+use self::replay::Replay;
 use crate::event::{Event, Listener};
 use crate::executor::Executor;
 
@@ -45,6 +51,7 @@ pub struct Observer {
     /// The last entry in the snapshot that was opened most recently. The state machine is restored
     /// from that snapshot, so [`Event::Restored`] reports this entry.
     opened: Arc<Mutex<EntryId>>,
+    replay: Arc<Mutex<Replay>>,
 }
 
 impl Observer {
@@ -56,10 +63,30 @@ impl Observer {
         look: Arc<dyn Fn() + Send + Sync>,
         ledger: Arc<Ledger>,
     ) -> Observer {
-        Observer { node, executor, listener, look, ledger, opened: Arc::default() }
+        Observer {
+            node,
+            executor,
+            listener,
+            look,
+            ledger,
+            opened: Arc::default(),
+            replay: Arc::default(),
+        }
+    }
+
+    /// Records that the node has answered a query.
+    pub(crate) fn answered(&self) {
+        self.replay().has_answered = true;
+    }
+
+    fn replay(&self) -> std::sync::MutexGuard<'_, Replay> {
+        self.replay.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn emit(&self, event: Event) {
+        if let Err(problem) = self.replay().observe(&event) {
+            self.ledger.early_answer.get_or_init(|| problem);
+        }
         self.listener.event(self.executor.now(), event);
     }
 

@@ -6,6 +6,7 @@ mod settings;
 use std::fmt;
 use std::time::Duration;
 
+use raft_rsm::Options;
 use raft_rsm::raft_core::NodeId;
 
 use crate::cluster::NodeSetup;
@@ -373,6 +374,15 @@ fn clients_of(clients: usize, mask: u64) -> Vec<u64> {
 /// Whether a run has bursts of reads. A third of the seeds have them.
 pub(crate) fn has_read_bursts(seed: u64, bounds: &Bounds) -> bool {
     bounds.draws_settings && Random::new(seed).fork("read bursts").chance(0.33)
+}
+
+/// Whether the machines are slow during the faults. That causes snapshots only if the seed has drawn their default
+/// thresholds.
+pub(crate) fn has_slow_machines(plan: &Plan, bounds: &Bounds) -> bool {
+    let default_bytes = Options::new(NodeId(1)).snapshot_log_bytes;
+    bounds.draws_settings
+        && bounds.faults.pauses
+        && plan.setups.iter().all(|setup| setup.options.snapshot_log_bytes == default_bytes)
 }
 
 /// Returns reliable links with a steady round-trip time of 10 to 12 ms. This is long enough that the

@@ -7,6 +7,7 @@
 //! - `limits.rs`: the limits within which the nodes must stay.
 //! - `overload.rs`: a cluster whose state machine is too slow for its callers.
 //! - `read_bursts.rs`: reads in quick succession.
+//! - `readers.rs`: reads that must outlast the departure of a leader.
 //! - `restores.rs`: backups, and the clusters that are restored from them.
 //! - `rollout.rs`: a cluster whose nodes restart with a changed state machine.
 
@@ -15,6 +16,7 @@ mod fencing;
 mod limits;
 mod overload;
 mod read_bursts;
+mod readers;
 mod restores;
 mod rollout;
 mod story;
@@ -43,7 +45,7 @@ use crate::executor::Executor;
 use crate::faults::Faults;
 use crate::nemesis::{Departure, ImpairedWork, Nemesis};
 use crate::network::Network;
-use crate::plan::{Bounds, Plan, PlanError, has_read_bursts};
+use crate::plan::{Bounds, Plan, PlanError, has_read_bursts, has_slow_machines};
 use crate::random::Random;
 use crate::recorder::{Recorder, TraceTo, Violation};
 use crate::report::{Counts, Report};
@@ -314,6 +316,11 @@ impl Settings {
         if has_read_bursts(plan.seed, &self.bounds) {
             read_bursts::begin(&run.cluster, Random::new(plan.seed).fork("bursts"), plan.duration);
         }
+        // A user's workload may rely on a quick machine, for example to renew a lease.
+        if run.cluster.program().is_built_in() && has_slow_machines(plan, &self.bounds) {
+            run.cluster.count("runs with slow machines");
+            run.executor.slow_down(Random::new(plan.seed).fork("slow machines"), plan.duration);
+        }
         if self.bounds.faults.bit_rot {
             run.cluster.begin_rot();
         }
@@ -361,7 +368,8 @@ impl Settings {
                 }
             }
             let stale = shared.stale.lock().unwrap_or_else(PoisonError::into_inner).check();
-            if let Some(problem) = stale.err().filter(|_| is_watching(STALE_READS)) {
+            let stale = stale.err().or_else(|| run.cluster.early_answer());
+            if let Some(problem) = stale.filter(|_| is_watching(STALE_READS)) {
                 run.violate(STALE_READS, problem);
             }
             let told_differently = run.cluster.told_differently();

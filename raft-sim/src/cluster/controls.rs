@@ -34,6 +34,15 @@ impl AnyCluster {
         self.shared.liveness_problem.get().cloned()
     }
 
+    /// Describes the first query that a restarted node has answered too early.
+    pub(crate) fn early_answer(&self) -> Option<String> {
+        self.shared.ledger.early_answer.get().cloned()
+    }
+
+    pub(crate) fn count(&self, name: &'static str) {
+        self.shared.ledger.count(name);
+    }
+
     pub(crate) fn spawn_in<T: Send + 'static>(
         &self,
         process: ProcessId,

@@ -7,7 +7,9 @@ use std::ops::Deref;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use raft_rsm::{Client, LogIndex, Raft, StateMachine, Subscription, SubscriptionError};
+use raft_rsm::{
+    Client, Consistency, LogIndex, QueryError, Raft, StateMachine, Subscription, SubscriptionError,
+};
 use serde::Serialize;
 
 use crate::event::Digest;
@@ -15,10 +17,13 @@ use crate::event::Digest;
 /// A subscription that yields the index and the digest of each answer.
 pub(crate) type Items = BoxStream<'static, Result<(LogIndex, Digest), SubscriptionError>>;
 
+/// A query whose answer is dropped.
+type Asked<'a> = BoxFuture<'a, Result<(), QueryError>>;
+
 /// A [`Raft`] of any state machine. It dereferences to the methods that take no command and no query.
 pub(crate) struct AnyReplica {
     erased: Raft<()>,
-    typed: Box<dyn Subscribe>,
+    typed: Box<dyn Read>,
 }
 
 impl AnyReplica {
@@ -29,6 +34,11 @@ impl AnyReplica {
     /// Returns `None` if the query cannot be decoded.
     pub(crate) fn subscribe(&self, query: &[u8], after: LogIndex) -> Option<Items> {
         self.typed.subscribe(query, after)
+    }
+
+    /// Returns `None` if the query cannot be decoded.
+    pub(crate) fn query(&self, query: &[u8], consistency: Consistency) -> Option<Asked<'_>> {
+        self.typed.query(query, consistency)
     }
 
     #[expect(clippy::expect_used, reason = "a cluster has one type of state machine")]
@@ -46,11 +56,18 @@ impl Deref for AnyReplica {
     }
 }
 
-trait Subscribe: Any + Send + Sync {
+trait Read: Any + Send + Sync {
+    fn query(&self, query: &[u8], consistency: Consistency) -> Option<Asked<'_>>;
+
     fn subscribe(&self, query: &[u8], after: LogIndex) -> Option<Items>;
 }
 
-impl<M: StateMachine> Subscribe for Raft<M> {
+impl<M: StateMachine> Read for Raft<M> {
+    fn query(&self, query: &[u8], consistency: Consistency) -> Option<Asked<'_>> {
+        let query = postcard::from_bytes(query).ok()?;
+        Some(Box::pin(async move { self.query_with(query, consistency).await.map(drop) }))
+    }
+
     fn subscribe(&self, query: &[u8], after: LogIndex) -> Option<Items> {
         let query = postcard::from_bytes(query).ok()?;
         Some(items(Raft::subscribe(self, &query).after(after)))

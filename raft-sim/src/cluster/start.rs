@@ -12,8 +12,8 @@ use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, OwnStorage, StorageError};
 use raft_rsm::transport::Connector;
 use raft_rsm::{
-    Automatic, Begin, ClusterId, Identity, OwnStart, Raft, Runtime, ServeError, StateMachine,
-    Storage, with_causes,
+    Automatic, Begin, ClusterId, Consistency, Identity, OwnStart, Raft, Runtime, ServeError,
+    StateMachine, Storage, with_causes,
 };
 
 use super::automatic::create_empty_directory;
@@ -86,8 +86,23 @@ impl Start {
             node.incarnation = Some(identity.incarnation);
         }
         let program = Arc::clone(&self.program);
+        let reads = self.has_data
+            && program.is_built_in()
+            && cluster.random_of(id, "first read").chance(0.5);
+        let reader = observer.clone();
         let launch = Launch { start: self, identity, observer, storage, opened, automatic, others };
-        program.launch(cluster, launch).await
+        let ready = program.launch(cluster, launch).await?;
+        if reads {
+            // The clients seldom hit the short time in which a node replays its log.
+            let replica = Arc::clone(&ready.replica);
+            let read = async move {
+                if replica.query_nothing(Consistency::Stale).await.is_ok() {
+                    reader.answered();
+                }
+            };
+            drop(cluster.spawn_in(process, Box::pin(read)));
+        }
+        Ok(ready)
     }
 
     /// Opens the data directory, or creates it at the first start.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tracing::dispatcher;
 
 use super::{Executor, ProcessId};
+use crate::random::Random;
 
 /// The time that the calls of all state machines take.
 #[derive(Copy, Clone, Debug, Default)]
@@ -21,6 +22,10 @@ pub(crate) struct Costs {
     /// This many further calls first wait for the time `stall_ends_at`.
     pub(crate) stalled_calls: usize,
     pub(crate) stall_ends_at: Duration,
+    /// No call lasts beyond this time.
+    pub(crate) ends_at: Option<Duration>,
+    /// The time of a command that a single node replays, if it differs from `command`.
+    pub(crate) replay: Option<Duration>,
 }
 
 #[derive(Copy, Clone, Default, PartialEq)]
@@ -116,6 +121,25 @@ impl Executor {
         self.lock().costs = costs;
     }
 
+    pub(crate) fn costs(&self) -> Option<Costs> {
+        self.lock().costs
+    }
+
+    /// Makes all machines so slow, up to the time `until`, that a few commands cause a snapshot. A replay is quicker,
+    /// because few nodes would otherwise get to new commands before their next crash.
+    pub(crate) fn slow_down(&self, mut random: Random, until: Duration) {
+        let command = Duration::from_millis(*random.choose(&[1000, 2000, 3000]));
+        self.set_costs(Some(Costs {
+            command,
+            query: command / 500,
+            replay: Some(command / 20),
+            ends_at: Some(until),
+            ..Costs::default()
+        }));
+        let executor = self.clone();
+        self.call_at(until, move || executor.set_costs(None));
+    }
+
     /// Wraps work that may call [`Executor::charge`].
     pub(crate) fn chargeable(
         &self,
@@ -133,7 +157,7 @@ impl Executor {
 
     /// Blocks [chargeable](Executor::chargeable) work for the time of one call, and has no effect elsewhere. All
     /// other tasks run meanwhile, so the caller must hold no lock.
-    pub(crate) fn charge(&self, cost: fn(&Costs) -> Duration) {
+    pub(crate) fn charge(&self, cost: impl Fn(&Costs) -> Duration) {
         end_if_killed();
         LINK.with(|link| {
             if let Some(link) = link.get()
@@ -146,7 +170,7 @@ impl Executor {
         });
     }
 
-    fn time_of_call(&self, cost: fn(&Costs) -> Duration) -> Option<Duration> {
+    fn time_of_call(&self, cost: impl Fn(&Costs) -> Duration) -> Option<Duration> {
         let state = &mut *self.lock();
         let costs = state.costs.as_mut()?;
         let mut time = cost(costs);
@@ -154,7 +178,7 @@ impl Executor {
             costs.stalled_calls -= 1;
             time += costs.stall_ends_at.saturating_sub(state.now);
         }
-        Some(time)
+        Some(costs.ends_at.map_or(time, |end| time.min(end.saturating_sub(state.now))))
     }
 
     /// Plants a fault: the clock stands still for slow work, so each node believes that its machine is fast.

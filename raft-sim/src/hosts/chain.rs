@@ -140,6 +140,10 @@ impl Checks {
         });
     }
 
+    pub(super) fn commands_up_to(&self, group: GroupId, last: LogIndex) -> usize {
+        self.of(group, |history| history.indexes.partition_point(|index| *index <= last))
+    }
+
     pub(super) fn acknowledged(&self, group: GroupId) -> usize {
         self.of(group, |history| history.acknowledged)
     }

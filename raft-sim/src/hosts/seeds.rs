@@ -7,8 +7,8 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
+use raft_rsm::{NodeId, Options};
 
 use super::faults::FAULTS;
 use super::losses::LOSSES;
@@ -17,6 +17,9 @@ use crate::{Random, Timeline};
 
 /// The default number of seeds in a test. It must be large enough for each kind of fault to occur.
 const SEEDS: u64 = 40;
+
+/// How long slow machines work before the faults and the operators begin.
+pub(super) const WARM_UP: Duration = Duration::from_secs(16);
 
 /// The settings of a run.
 #[derive(Clone, Debug)]
@@ -38,6 +41,8 @@ pub struct Setup {
     pub turns_max: usize,
     pub batch_delay_max: Duration,
     pub(crate) divergence_check_entries: u64,
+    /// Whether the machines are slow while the clients work.
+    pub(crate) has_slow_machines: bool,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
     /// The size of the *crowd*: additional groups that get no commands.
@@ -67,6 +72,7 @@ impl Setup {
             turns_max: 256,
             batch_delay_max: Duration::from_millis(2),
             divergence_check_entries: 1024,
+            has_slow_machines: false,
             busy_for: Duration::ZERO,
             crowd: 0,
             heals: true,
@@ -79,7 +85,7 @@ impl Setup {
     pub fn draw(seed: u64) -> Setup {
         let mut random = Random::new(seed).fork("setup");
         let hosts = random.within(3..6);
-        Setup {
+        let mut setup = Setup {
             seed,
             unreliable: Some(NodeId(1 + random.within(0..hosts))).filter(|_| random.chance(0.6)),
             upgrades: random.chance(0.3),
@@ -96,7 +102,14 @@ impl Setup {
             },
             divergence_check_entries: *random.choose(&[2, 8, 8, 1024]),
             ..Setup::plain(hosts)
+        };
+        // A snapshot by time needs the default thresholds, and ten seconds of work without a restart.
+        if setup.busy_for > Duration::from_secs(10) && random.chance(0.3) {
+            setup.has_slow_machines = true;
+            setup.snapshot_log_bytes = Options::new(NodeId(1)).snapshot_log_bytes;
+            setup.busy_for += WARM_UP;
         }
+        setup
     }
 }
 

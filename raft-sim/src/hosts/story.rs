@@ -7,18 +7,20 @@ mod operations;
 mod overload;
 mod rollout;
 mod space;
+mod starts;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::future::{join, join_all, join5};
+use futures::future::{join_all, join3, join5};
 use raft_rsm::host::{GroupError, GroupId, HostClient, HostOptions};
 use raft_rsm::{Consistency, NodeId};
 
 use super::ballast::Ballast;
 use super::chain::{Chain, Checks};
+use super::seeds::WARM_UP;
 use super::{Counts, Setup, World, lock};
 use crate::Random;
 use crate::observed::{Features, Folder, ObservedMachine};
@@ -117,9 +119,16 @@ impl Story<'_> {
         let users = join_all((0..4).map(|number| self.use_groups(number)));
         let operators =
             join_all((FIRST_OPERATOR..random.within(5..8)).map(|number| self.operate(number)));
-        let others = join(self.subscribe(), self.gather_crowd());
-        let (.., is_restored) =
-            join5(users, operators, others, world.faults(), self.restore()).await;
+        let others = join3(self.subscribe(), self.gather_crowd(), self.read_after_starts());
+        if world.setup.has_slow_machines {
+            world.count("runs with slow machines");
+            world.executor.slow_down(world.random("slow machines"), world.setup.busy_for);
+        }
+        let faults = async {
+            self.warm_up().await;
+            world.faults().await;
+        };
+        let (.., is_restored) = join5(users, operators, others, faults, self.restore()).await;
 
         let is_kept = |id: &GroupId| *id != DESTROYED && (*id != RESTORED || is_restored);
         let (mut groups, destroyed): (Vec<_>, Vec<_>) =
@@ -161,6 +170,12 @@ impl Story<'_> {
         self.departure(&groups).await;
         world.heal();
         self.procedure(&groups).await;
+    }
+
+    async fn warm_up(&self) {
+        if self.world.setup.has_slow_machines {
+            self.world.sleep(WARM_UP).await;
+        }
     }
 
     /// Names all drained hosts in `place`, so that the next drain can choose them. `id` must be unused.
@@ -378,6 +393,7 @@ impl Story<'_> {
         let client = self.operator(number, Duration::from_secs(1));
         let mut random = world.random(&format!("operator {number}"));
         join_all(GROUPS.map(|id| world.briefly(self.create(&client, id)))).await;
+        self.warm_up().await;
         while world.is_busy() {
             world.pause(&mut random, 700).await;
             let id = *random.choose(&GROUPS);
@@ -417,6 +433,7 @@ impl Story<'_> {
         let world = self.world;
         let mut random = self.world.random("backups");
         let client = world.client(10);
+        self.warm_up().await;
         for attempt in (0_u32..).take_while(|_| world.is_busy()) {
             world.pause(&mut random, 4000).await;
             // The restored group has only one voter, so its host `to` must be one that never loses data.

@@ -11,11 +11,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::channel::mpsc::UnboundedSender;
 use raft_rsm::host::{GroupId, Probe};
 use raft_rsm::raft_core::{Configuration, Member, Role};
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::transport::Packet;
-use raft_rsm::{Incarnation, NodeId, Status, StopReason, Storage};
+use raft_rsm::{Incarnation, LogIndex, NodeId, Status, StopReason, Storage};
 
 use super::{BEATS, Counts, Setup, lock};
 use crate::Timeline;
@@ -32,7 +33,7 @@ use crate::expected_errors::{
     is_database_failure, is_database_full, is_planned_panic, is_version_too_old,
 };
 use crate::network::describe;
-use crate::observed::{ObservedStorage, Observer, real_refusal};
+use crate::observed::{AFTER_LONG_WORK, ObservedStorage, Observer, real_refusal};
 use crate::recorder::Violation;
 
 /// The only group whose machine can change: see `story/rollout.rs`.
@@ -64,6 +65,10 @@ pub(super) struct Watch {
     pub(super) stopped_restores: Mutex<BTreeSet<NodeId>>,
     /// The program of the group [`EDITED`] on each host.
     installations: Mutex<BTreeMap<NodeId, Installation>>,
+    /// The commit index that each replica has found on its disk at its latest start.
+    stored_commits: Mutex<BTreeMap<(GroupId, NodeId), LogIndex>>,
+    /// Announces each replica that starts.
+    pub(super) starts: Mutex<Option<UnboundedSender<(GroupId, NodeId)>>>,
     pub(super) filter: Mutex<Option<Filter>>,
     pub(super) counts: Mutex<Counts>,
     pub(super) violation: Mutex<Option<String>>,
@@ -144,6 +149,8 @@ impl Watch {
             failing: Mutex::default(),
             stopped_restores: Mutex::default(),
             installations: Mutex::default(),
+            stored_commits: Mutex::default(),
+            starts: Mutex::default(),
             filter: Mutex::default(),
             counts: Mutex::default(),
             violation: Mutex::default(),
@@ -345,6 +352,10 @@ impl Watch {
         lock(&self.groups).values().flat_map(Group::missing_founders).all(|it| it == host)
     }
 
+    pub(super) fn stored_commit(&self, id: GroupId, host: NodeId) -> LogIndex {
+        lock(&self.stored_commits).get(&(id, host)).copied().unwrap_or_default()
+    }
+
     pub(super) fn totals(&self, id: GroupId) -> Totals {
         self.with(id, |group| group.totals)
     }
@@ -466,6 +477,11 @@ impl Listener for ReplicaListener {
                 format!("/groups/{id}/snapshots/{:020}-{:020}.snapshot", last.index.0, last.term.0);
             let is_file = disk.read_file(path.as_ref()).is_some();
             watch.count(if is_file { "snapshots in files" } else { "snapshots in the log" });
+        } else if let Event::Started { node, hard_state, last, .. } = event {
+            lock(&watch.stored_commits).insert((*id, node), hard_state.commit.min(last.index));
+            lock(&watch.starts).iter().for_each(|starts| _ = starts.unbounded_send((*id, node)));
+        } else if let Event::Fault { kind: AFTER_LONG_WORK, .. } = event {
+            watch.count(AFTER_LONG_WORK);
         } else if let Event::StateSaving { .. } = event {
             watch.count("commits of databases");
         } else if matches!(event, Event::Repairing { lost, .. } if lost.index.0 > 0) {

@@ -2,7 +2,7 @@
 //! [`Told`].
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -29,6 +29,8 @@ pub struct Told<C> {
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     inner: Mutex<Inner>,
+    /// The first violation that `replay.rs` has found.
+    pub(crate) early_answer: OnceLock<String>,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +83,7 @@ impl Ledger {
         }
     }
 
-    pub(super) fn count(&self, name: &'static str) {
+    pub(crate) fn count(&self, name: &'static str) {
         *self.lock().counts.entry(name).or_default() += 1;
     }
 

@@ -15,18 +15,15 @@ use raft_rsm::{
 };
 
 use super::database::last_of;
+use super::effort::{AFTER_LONG_WORK, Effort, STALL, is_inline};
 use super::refusals::unreadable_view;
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
-use crate::names::TaskKind;
 use crate::random::Random;
 
 const RESTART: &str = "restart from a bookmark";
 
-/// The virtual time that a slow command takes when a node applies it inline, in the driver's task. It is long
-/// enough to make the node move the state machine's work to another thread.
-const STALL: Duration = Duration::from_millis(2);
 const STALL_PROBABILITY: f64 = 0.02;
 
 /// A user's state machine that reports to an [`Observer`] what it applies and restores. The inner
@@ -43,6 +40,7 @@ pub struct ObservedMachine<M> {
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
     stalls: Option<Random>,
+    effort: Effort,
     /// While this flag is set, the image of each snapshot is unreadable.
     refuses_snapshots: Arc<AtomicBool>,
     /// The `Rules` under which the inner machine runs. They are those that apply outside of a node, where
@@ -66,6 +64,7 @@ impl<M> ObservedMachine<M> {
             folder: None,
             may_run_inline: true,
             stalls: None,
+            effort: Effort::default(),
             refuses_snapshots: Arc::default(),
             rules: Rules::current(),
             has_faulty_migration: false,
@@ -132,6 +131,12 @@ impl<M: StateMachine> ObservedMachine<M> {
         let Some(folder) = &mut self.folder else { return self.restored() };
         folder.is_installing = true;
         Ok(())
+    }
+
+    fn report_long_work(&self) {
+        if self.effort.take_long_work() {
+            self.observer.emit_fault(AFTER_LONG_WORK, format!("node {}", self.observer.node));
+        }
     }
 
     fn report_restart(&self, last: Option<EntryId>) {
@@ -251,12 +256,14 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn apply(&mut self, context: &Context, command: M::Command) -> M::Response {
-        self.observer.executor.charge(|costs| costs.command);
+        let is_replay = context.index <= self.observer.replay().last;
+        self.effort.charge(&self.observer.executor, |costs| {
+            costs.replay.filter(|_| is_replay).unwrap_or(costs.command)
+        });
         // The digest covers the command in the encoding that the client has sent.
         let digest = Digest::of(&encode_command(&command).unwrap_or_default());
         let ledger = &self.observer.ledger;
-        let task = self.observer.executor.last_run().map(|(_, name)| TaskKind::of(&name));
-        if task == Some(TaskKind::Driver) {
+        if is_inline(&self.observer.executor) {
             let stalls = self.stalls.as_mut().is_some_and(|it| it.chance(STALL_PROBABILITY));
             ledger.count("commands applied inline");
             if stalls {
@@ -324,7 +331,8 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn query(&self, query: M::Query) -> M::Answer {
-        self.observer.executor.charge(|costs| costs.query);
+        self.effort.charge(&self.observer.executor, |costs| costs.query);
+        self.observer.answered();
         self.machine().query(query)
     }
 
@@ -335,6 +343,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
+        self.report_long_work();
         if let Err(error) = self.save_without_node() {
             return Box::new(move |_: &mut dyn io::Write| Err(io::Error::other(error.to_string())));
         }
@@ -378,6 +387,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         if let Some(last) = last_of(bookmark) {
             self.observer.emit(Event::StateSaving { node: self.observer.node, last });
         }
+        self.report_long_work();
         database.save(&mut *self.machine(), bookmark)
     }
 }

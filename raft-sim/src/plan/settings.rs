@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raft_rsm::Options;
 use raft_rsm::raft_core::{Lease, Limits};
 
 use super::{MS, SECOND};
@@ -22,6 +23,18 @@ pub(super) fn draw(random: &Random, setups: &mut [NodeSetup], drift_ppm: u32) {
     draw_batching(&mut random.fork("batching"), setups);
     let ratio = *random.fork("snapshot ratio").choose(&[1, 1, 2, 3]);
     setups.iter_mut().for_each(|setup| setup.options.snapshot_log_ratio = ratio);
+    if random.fork("default thresholds").chance(0.4) {
+        setups.iter_mut().for_each(raise_snapshot_thresholds);
+    }
+}
+
+/// Replaces the greatest drawn threshold, which few runs reach, by the defaults.
+fn raise_snapshot_thresholds(NodeSetup { options, .. }: &mut NodeSetup) {
+    if options.snapshot_log_bytes >= 1024 * 1024 {
+        let default = Options::new(options.core.id);
+        options.snapshot_log_bytes = default.snapshot_log_bytes;
+        options.snapshot_log_ratio = default.snapshot_log_ratio;
+    }
 }
 
 fn draw_batching(random: &mut Random, setups: &mut [NodeSetup]) {

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use raft_rsm::Status;
 
 use super::RECOVERED_WITHIN;
+use super::readers::Readers;
 use crate::checkers;
 use crate::cluster::AnyCluster;
 use crate::executor::WORLD;
@@ -102,7 +103,10 @@ pub(super) async fn story(
     if let Some(departure) = planned.departure.filter(|_| nemesis.can_spare_leader()) {
         let work = sessions.iter_mut().map(|session| work_beside_departure(&mut **session));
         let work: Vec<_> = work.collect();
-        futures::join!(join_all(work), nemesis.depart(departure));
+        let mut random = Random::new(plan.seed).fork("readers");
+        let query = workload.subscription(&mut random);
+        let readers = Readers::new(&cluster, query, random);
+        futures::join!(join_all(work), readers.beside(&nemesis, departure));
         nemesis.shut_down_others(checkers::LEADER_WITHIN).await;
         catch_up(&cluster).await;
     }

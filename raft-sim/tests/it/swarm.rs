@@ -10,7 +10,7 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, Summary, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 55] = [
+const KINDS: [&str; 57] = [
     "overload",
     "changed machine",
     "slow leader",
@@ -61,6 +61,8 @@ const KINDS: [&str; 55] = [
     "stuck disk",
     "transfer",
     "wiped disk",
+    "snapshot after long work",
+    "departure by demotion",
     "departure by removal",
     "departure by shutdown",
     "departure by transfer",
@@ -142,6 +144,7 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
     for kind in [
         "hand-over by priority",
         "work of a leader",
+        "answered reads beside departures",
         "entries applied early",
         "crashes after an early apply",
         "runs with databases that only save",

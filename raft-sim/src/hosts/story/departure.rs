@@ -1,16 +1,18 @@
 //! Lets the leader of a group give up its leadership in a planned way, after all faults have ended. The run
-//! fails if a command that is proposed meanwhile ends with an unknown outcome.
+//! fails if a command that is proposed meanwhile ends with an unknown outcome, or if a replica that stays fails a
+//! read or a subscription.
 
 use std::fmt::Display;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::{join_all, join3};
+use futures::StreamExt;
+use futures::future::{join_all, join4, select};
 use raft_rsm::host::GroupId;
-use raft_rsm::{ClientError, NodeId, TransferError};
+use raft_rsm::{ClientError, Consistency, NodeId, TransferError};
 
 use super::{Machine, Story};
-use crate::Random;
 use crate::hosts::chain::State;
 
 /// An offset that makes the writers' commands differ from all earlier commands of the run. A writer is a task
@@ -37,6 +39,12 @@ impl Story<'_> {
         random.shuffle(&mut groups);
         let id = groups.into_iter().find(|id| self.hosts_of(*id, "last").len() > 2);
         let Some(id) = id else { return };
+        // The callers wake the group. So it departs in its sleep only if they begin later.
+        let is_asleep = world.random("departure in sleep").chance(0.3);
+        if is_asleep {
+            world.settle(&[id], &[]).await;
+            world.count("departures of sleeping leaders");
+        }
         // Waits for a leader. The group can be without one for a moment, while the leadership passes to a
         // voter with a higher priority.
         let has_leader = || world.leader(id).map(drop).ok_or(format!("group {id} has no leader"));
@@ -57,17 +65,21 @@ impl Story<'_> {
                 result.map_err(|error| (error.may_take_effect(), error))
             })
         }));
+        let readers = join_all(others.iter().map(|host| self.read(id, *host, has_departed)));
         let departure = async {
-            self.depart(id, leader, &others, random).await;
+            let kind =
+                *random.choose(&[Kind::Transfer, Kind::Shutdown, Kind::Removal, Kind::Drain]);
+            if !is_asleep {
+                world.pause(random, 50).await;
+            }
+            self.depart(id, leader, &others, kind).await;
             has_departed.store(true, Ordering::Relaxed);
         };
-        join3(through_client, through_replicas, departure).await;
+        join4(through_client, through_replicas, readers, departure).await;
     }
 
-    async fn depart(&self, id: GroupId, leader: NodeId, others: &[NodeId], random: &mut Random) {
+    async fn depart(&self, id: GroupId, leader: NodeId, others: &[NodeId], kind: Kind) {
         let Story { world, client, .. } = self;
-        let kind = *random.choose(&[Kind::Transfer, Kind::Shutdown, Kind::Removal, Kind::Drain]);
-        world.pause(random, 50).await;
         world.trace(format_args!("departure of host {leader} from group {id}: {kind:?}"));
         match kind {
             Kind::Transfer => {
@@ -99,6 +111,37 @@ impl Story<'_> {
             }
         }
         world.count("departures");
+    }
+
+    /// Reads and subscribes in the process of `host` until the leader has departed.
+    async fn read(&self, id: GroupId, host: NodeId, has_departed: &AtomicBool) {
+        let Story { world, checks, .. } = self;
+        let random = &mut world.random(&format!("reader {host}"));
+        world.pause(random, 10).await;
+        let raft = world.host(host).unwrap().group::<Machine>(id).unwrap();
+        let least = checks.acknowledged(id);
+        let subscription = raft.subscribe(&()).for_each(|update| async move {
+            let update =
+                update.unwrap_or_else(|it| panic!("a departure fails a subscription: {it}"));
+            checks.read(id, least, update.answer);
+        });
+        let reads = async {
+            for number in (0..).take_while(|_| !has_departed.load(Ordering::Relaxed)) {
+                let consistency = *random.choose(&[Consistency::Linearizable, Consistency::Lease]);
+                let before = checks.acknowledged(id);
+                match raft.query_with((), consistency).await {
+                    Ok(state) => {
+                        checks.read(id, before, state);
+                        world.count("answered reads beside departures");
+                    }
+                    Err(error) => {
+                        panic!("a departure fails a read of group {id} on host {host}: {error}")
+                    }
+                }
+                world.pause(random, 5 + number).await;
+            }
+        };
+        select(pin!(reads), pin!(subscription)).await;
     }
 
     /// Proposes commands until the leader has departed. The flag in an error of `propose` tells whether the

@@ -1,3 +1,5 @@
+mod snapshots;
+
 use std::time::Duration;
 
 use raft_rsm::MembershipChange;
@@ -13,7 +15,14 @@ const SECOND: Duration = Duration::from_secs(1);
 const START: Duration = Duration::ZERO;
 /// The machine completes ten calls in a second.
 const COST: Duration = Duration::from_millis(100);
-const COSTS: Costs = Costs { command: COST, query: COST, stalled_calls: 0, stall_ends_at: START };
+const COSTS: Costs = Costs {
+    command: COST,
+    query: COST,
+    stalled_calls: 0,
+    stall_ends_at: START,
+    ends_at: None,
+    replay: None,
+};
 const PATHS: [Path; 3] = [Path::Client, Path::Local, Path::Forwarded];
 
 /// Runs `story` on three nodes with the default options, which have a leader and have applied no command.
@@ -194,6 +203,29 @@ fn held_command_takes_effect_after_its_future_is_dropped() {
             .for_each(|command| assert_eq!(cluster.propose(leader, command).now_or_never(), None));
         assert_eq!(cluster.propose(leader, 30).await, Ok(31));
     });
+}
+
+/// If inline calls were free, such a leader would leave its followers far behind.
+#[test]
+fn inline_machine_is_no_faster_than_its_costs() {
+    let story = |cluster: Cluster<Tally>| async move {
+        let load = load_on(&cluster);
+        cluster.executor().set_costs(Some(COSTS));
+        cluster.sleep(SECOND).await;
+        load.during(&[Path::Local], COST / 10, cluster.sleep(2 * SECOND)).await;
+        let answered = load.commands(Outcome::Answered, START);
+        assert!((18..=22).contains(&answered), "{answered}");
+    };
+    let set_up = |setup: &mut NodeSetup| setup.options.apply_inline_max = SECOND / 1000;
+    let report =
+        Simulation::new(1).nodes(1).machine(Tally::default).scenario(set_up, story).unwrap();
+    assert!(report.counts.workload.contains_key("commands applied inline"));
+}
+
+#[test]
+#[ignore = "it takes long, so .ci/long runs it"]
+fn cluster_with_an_inline_leader_recovers_from_overload() {
+    run_seed(13_000_440, |_| ()).unwrap();
 }
 
 fn run_seed(seed: u64, plant: fn(&Executor)) -> Result<Report, Failure> {

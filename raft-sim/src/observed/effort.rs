@@ -1,0 +1,58 @@
+//! Charges one state machine for its calls, whether they run on the applier's thread or in the driver's task.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crate::executor::{Costs, Executor};
+use crate::names::TaskKind;
+
+/// The name under which a snapshot is counted if the machine has worked for `LONG_WORK` since the previous one.
+pub(crate) const AFTER_LONG_WORK: &str = "snapshot after long work";
+
+/// A little less than the library's ten seconds, because clocks drift.
+const LONG_WORK: Duration = Duration::from_secs(9);
+
+/// The virtual time that a slow call takes in the driver's task. It is long enough to make the node move the state
+/// machine's work to another thread.
+pub(super) const STALL: Duration = Duration::from_millis(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Effort(Mutex<Times>);
+
+#[derive(Debug, Default)]
+struct Times {
+    /// When the calls in the driver's task would have ended.
+    busy_until: Duration,
+    since_snapshot: Duration,
+}
+
+impl Effort {
+    /// A task cannot wait in the middle of a poll without stopping all other nodes. So a call in the driver's task
+    /// takes only [`STALL`], and the machine's next call on a thread waits for the rest.
+    pub(super) fn charge(&self, executor: &Executor, cost: impl Fn(&Costs) -> Duration) {
+        let began_at = executor.now();
+        let owed = self.times().busy_until.saturating_sub(began_at);
+        match executor.costs().filter(|_| is_inline(executor)) {
+            Some(costs) => {
+                self.times().busy_until = began_at + owed + cost(&costs);
+                executor.stall(cost(&costs).min(STALL));
+            }
+            None => executor.charge(|costs| owed + cost(costs)),
+        }
+        self.times().since_snapshot += executor.now() - began_at;
+    }
+
+    /// Returns whether the machine has worked for long since the last call of this method.
+    pub(super) fn take_long_work(&self) -> bool {
+        std::mem::take(&mut self.times().since_snapshot) >= LONG_WORK
+    }
+
+    fn times(&self) -> MutexGuard<'_, Times> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns whether the current call runs in the driver's task.
+pub(super) fn is_inline(executor: &Executor) -> bool {
+    executor.last_run().is_some_and(|(_, name)| TaskKind::of(&name) == TaskKind::Driver)
+}
