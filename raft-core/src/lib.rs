@@ -9,6 +9,7 @@
 //!
 //! | task | item |
 //! |---|---|
+//! | write a driver | the [`guide`] |
 //! | set the election timeout, the heartbeat interval and the limits | [`Options`], [`Limits`] |
 //! | start a node for the first time | [`Node::new`] with [`Restored::first_start`] |
 //! | restart a node from its disk | [`Node::new`] with [`Restored`] |
@@ -101,6 +102,7 @@
 //! No feature is on by default.
 //!
 //! - `serde` implements `Serialize` and `Deserialize` for the types that are sent or stored.
+//! - `testing` adds the module `testing`, a cluster in memory for unit tests.
 //! - `model` is for `raft-model`, the model checker of this workspace. It is not part of the public
 //!   interface.
 //!
@@ -141,6 +143,9 @@ mod election;
 mod entries;
 mod entry;
 mod error;
+#[cfg(any(doc, doctest))]
+#[doc = include_str!("guide.md")]
+pub mod guide {}
 mod input;
 mod leader;
 mod log;
@@ -164,6 +169,8 @@ pub mod sleep;
 mod snapshot;
 mod status;
 mod term_runs;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod transfer;
 mod uncommitted;
 
