@@ -6,6 +6,7 @@
 use alloc::collections::VecDeque;
 
 use crate::node::RoleState;
+use crate::stop::Stop;
 use crate::{
     Applies, Effects, Entries, Entry, Fetch, FetchId, Fetched, LogIndex, Node, SnapshotMeta,
 };
@@ -61,7 +62,7 @@ impl Applying {
 
     /// Records that the state machine has applied all entries up to `index`.
     #[inline]
-    pub(crate) fn applied(&mut self, index: LogIndex) {
+    fn applied(&mut self, index: LogIndex) {
         while let Some((last, entries, bytes)) = self.batches.front().copied() {
             if last > index {
                 break;
@@ -104,6 +105,16 @@ impl Node {
     pub fn set_early_apply(&mut self, is_on: bool) {
         self.has_news |= is_on && !self.early_apply;
         self.early_apply = is_on;
+    }
+
+    /// An index that is too high still ends the batches that were handed out. Otherwise a driver whose state
+    /// is ahead of the log would get no further entries.
+    #[inline]
+    pub(crate) fn applied(&mut self, index: LogIndex) {
+        if index > self.applying.handed_out {
+            self.counters.malformed += 1;
+        }
+        self.applying.applied(index);
     }
 
     /// Passes committed entries to the state machine, if they are durable at this node or may be
@@ -232,37 +243,44 @@ impl Node {
             // The node does not need this answer any more. But a failed fetch still stops the node, because
             // it shows that the log cannot be read.
             if result == Fetched::Failed {
-                self.stop();
+                self.stop(Stop::Unreadable);
             }
+            self.counters.malformed += u64::from(!(1..self.next_fetch).contains(&id.0));
             return;
         };
+        let start = self.log.start().index;
         match result {
             Fetched::Entries(entries) => match Entries::from(entries) {
-                entries if !self.are_of_the_log(first, &entries) => self.stop(),
+                entries if entries.first().is_none_or(|entry| entry.id.index != first) => {
+                    self.stop(Stop::MissingEntry);
+                }
+                entries if !self.are_of_the_log(first, &entries) => self.stop(Stop::OtherEntries),
+                entries if !self.configurations.agree_with(&entries, start) => {
+                    self.stop(Stop::OtherConfigurations);
+                }
                 entries if for_applies => self.applying.fetch = ApplyFetch::Found(entries),
                 entries => self.fetched_for_peer(id, Some(entries)),
             },
-            Fetched::Compacted if !for_applies => self.fetched_for_peer(id, None),
-            // Both results stop the node, because another fetch would give the same result. `Compacted` is an
-            // error here: the fetch was for entries that the state machine has not received yet, and the log
-            // never compacts such entries.
-            Fetched::Compacted | Fetched::Failed => self.stop(),
+            // The log never compacts entries that the state machine has not received yet.
+            Fetched::Compacted if for_applies => self.stop(Stop::MissingEntry),
+            Fetched::Compacted => {
+                self.counters.malformed += u64::from(first > start);
+                self.fetched_for_peer(id, None);
+            }
+            Fetched::Failed => self.stop(Stop::Unreadable),
         }
     }
 
-    /// Whether `entries` belong to this log, start at `first` and have no gap. The terms of entries
+    /// Whether `entries`, which start at `first`, belong to this log and have no gap. The terms of entries
     /// that were compacted in the meantime are unknown, so these terms are not checked.
     fn are_of_the_log(&self, first: LogIndex, entries: &Entries) -> bool {
         let start = self.log.start().index;
         let follows = |pair: &[Entry]| pair[0].id.index.next() == pair[1].id.index;
         let own = |entry: &Entry| entry.id.index < start || self.log.terms().contains(entry.id);
-        let Some(oldest) = entries.first().filter(|entry| entry.id.index == first) else {
-            return false;
-        };
         if entries.is_plain() && first >= start {
             // All `entries` have one term. If the first and the last match the log, so do those in between,
             // because terms in the log never decrease.
-            return own(oldest) && entries.last().is_some_and(own);
+            return entries.first().is_some_and(own) && entries.last().is_some_and(own);
         }
         entries.windows(2).all(follows) && entries.iter().all(own)
     }

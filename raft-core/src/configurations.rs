@@ -3,7 +3,7 @@
 
 use alloc::vec::Vec;
 
-use crate::{Configuration, Incarnation, LogIndex, Member, NodeId, SnapshotMeta};
+use crate::{Configuration, Entries, Incarnation, LogIndex, Member, NodeId, Payload, SnapshotMeta};
 
 /// The configuration in force where the log starts, and each later one with the index of its entry.
 ///
@@ -137,6 +137,37 @@ impl Configurations {
         }
     }
 
+    /// Whether `snapshot` names the members that are in force at its last entry, which must be in the log.
+    pub(crate) fn agree_with_snapshot(&self, snapshot: &SnapshotMeta) -> bool {
+        let index = snapshot.last.index;
+        let pair = [self.at(index), &snapshot.configuration];
+        // A node that has joined knows no members before the first configuration entry.
+        let may_be_unknown = self.entries.first().is_none_or(|(first, _)| *first > index);
+        if may_be_unknown && pair.iter().any(|it| it.voters().is_empty()) {
+            return true;
+        }
+        // A compaction may have added this node's incarnation since the driver got the configuration.
+        let [own, named] = pair;
+        have_same_members(own, named) || have_same_members(own, &self.with_own(named))
+    }
+
+    /// Whether `entries`, which have no gap, contain exactly the configurations that are recorded for their
+    /// indexes. Nothing is recorded up to `start`, the last compacted entry.
+    pub(crate) fn agree_with(&self, entries: &Entries, start: LogIndex) -> bool {
+        let Some((first, last)) = entries.first().zip(entries.last()) else { return true };
+        let range = first.id.index..=last.id.index;
+        let mut recorded = self.entries.iter().filter(|(index, _)| range.contains(index));
+        let mut kept = entries.iter().filter(|entry| entry.id.index > start);
+        let all_are_recorded = entries.is_plain()
+            || kept.all(|entry| match &entry.payload {
+                Payload::Configuration(found) => recorded.next().is_some_and(|(index, own)| {
+                    *index == entry.id.index && have_same_members(own, found)
+                }),
+                Payload::Empty | Payload::Command(_) => true,
+            });
+        all_are_recorded && recorded.next().is_none()
+    }
+
     /// Returns the configuration in force at `index`, and all later ones.
     pub(crate) fn since(&self, index: LogIndex) -> impl Iterator<Item = &Configuration> {
         let later = self.entries.iter().filter(move |(at, _)| *at > index);
@@ -172,6 +203,18 @@ impl Configurations {
             self.changed();
         }
     }
+}
+
+/// Whether both configurations give the same nodes the same roles. An unknown incarnation matches any other,
+/// because each node adds its own incarnation to its copy.
+fn have_same_members(a: &Configuration, b: &Configuration) -> bool {
+    let is_same = |(a, b): (&Member, &Member)| {
+        a.id == b.id && a.incarnation.zip(b.incarnation).is_none_or(|(a, b)| a == b)
+    };
+    let are_same = |a: &[Member], b: &[Member]| a.len() == b.len() && a.iter().zip(b).all(is_same);
+    are_same(a.voters(), b.voters())
+        && are_same(a.outgoing(), b.outgoing())
+        && are_same(a.learners(), b.learners())
 }
 
 #[cfg(test)]

@@ -209,7 +209,10 @@ impl Node {
     }
 
     pub(crate) fn persisted(&mut self, write: WriteId) {
-        let Some(reset) = self.disk.persisted(write) else { return };
+        let Some(reset) = self.disk.persisted(write) else {
+            self.counters.malformed += 1;
+            return;
+        };
         if let Some(snapshot) = reset {
             self.snapshot_installed(snapshot);
         }

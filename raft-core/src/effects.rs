@@ -19,8 +19,11 @@ pub struct Effects {
     pub write: Option<Write>,
     /// Messages to send. Each of them may be lost.
     pub messages: Vec<Envelope>,
-    /// If set, the driver must replace the state of the state machine by the newest stored
-    /// snapshot, which this field describes.
+    /// If set, the driver must bring the state machine to this stored snapshot. [`Effects::applies`] goes on
+    /// with the entry after it.
+    ///
+    /// A newer snapshot may have replaced this one on the disk. The driver may load the newer one, but must
+    /// then skip the entries that it covers. Otherwise they would be applied twice.
     pub restore: Option<SnapshotMeta>,
     /// Committed entries for the state machine, in order. The driver reports
     /// [`crate::Input::Applied`] when they are applied.
@@ -29,7 +32,7 @@ pub struct Effects {
     /// [`crate::Input::Fetched`].
     pub fetches: Vec<Fetch>,
     /// Peers that need the newest stored snapshot. The driver reports the end of each transfer with
-    /// [`crate::Input::SnapshotSent`].
+    /// [`crate::Input::SnapshotSent`], even if it has failed or could not begin.
     pub snapshots: Vec<SendSnapshot>,
     /// Reads that are confirmed or refused. Each read appears here once.
     pub reads: Vec<Read>,
@@ -154,7 +157,7 @@ pub struct Fetch {
     pub id: FetchId,
     /// The index of the first entry to read.
     pub first: LogIndex,
-    /// The index of the last entry to read.
+    /// The index of the last entry to read. It may equal `first`.
     pub last: LogIndex,
     /// The limit for the total size of the returned entries, which is the sum of their
     /// [`crate::Entry::cost_bytes`]. The driver stops before the entry that would exceed the limit,

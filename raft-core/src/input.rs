@@ -24,14 +24,15 @@ pub enum Input {
     Receive(Envelope),
     /// The [`crate::Write`] with this id is completely durable.
     Persisted(WriteId),
-    /// The state machine has applied every entry up to this index. [`crate::Effects::applies`] must
-    /// have contained these entries before.
+    /// The state machine has applied every entry up to this index. [`crate::Effects::applies`] or
+    /// [`crate::Effects::restore`] must have contained these entries before.
     ///
     /// The paper has no such input. The node uses it to limit the number and size of the entries
     /// that wait for a slow state machine.
     Applied(LogIndex),
     /// The driver has taken a snapshot of this node's own state machine, and the snapshot is
-    /// durable. The index of the snapshot's last entry must not exceed [`crate::Node::durable`].
+    /// durable. The index of the snapshot's last entry must not exceed [`crate::Node::durable`], and its
+    /// members must be those of [`crate::Applies::configuration`]. Otherwise the node refuses it.
     SnapshotTaken(SnapshotMeta),
     /// A snapshot from a leader has arrived completely, and is durable.
     SnapshotReceived(SnapshotMeta),
@@ -61,7 +62,7 @@ pub enum Input {
 pub enum SnapshotOutcome {
     /// The snapshot is durable at the peer. The value is the last entry that the snapshot covers.
     Delivered(EntryId),
-    /// The transfer failed.
+    /// The transfer failed. The leader asks for another one when the peer next answers a heartbeat.
     Failed,
 }
 
@@ -71,7 +72,7 @@ pub enum Fetched {
     /// The entries from [`crate::Fetch::first`] on, without a gap: at least one, and at most those
     /// that were asked for.
     Entries(Vec<Entry>),
-    /// The first entry is no longer in the log, because the log was compacted.
+    /// The first entry is no longer in the log, because a write has removed it.
     Compacted,
     /// The log cannot be read. The node stops.
     Failed,
@@ -104,15 +105,16 @@ pub struct Restored {
     pub incarnation: Incarnation,
     /// The hard state that was written most recently.
     pub hard_state: HardState,
-    /// Where the log starts: the last compacted entry, and the configuration in force there. If the
-    /// log was never compacted: [`EntryId::ZERO`] and the first configuration.
+    /// Where the log starts: the latest [`crate::Write::reset`] or [`crate::Write::compact`], which may be
+    /// older than `snapshot`. If there was none: [`EntryId::ZERO`] and the first configuration.
     pub start: SnapshotMeta,
     /// The terms of the entries after `start`, up to the last one.
     pub terms: TermRuns,
-    /// The configurations in the entries after `start`, each with the index of its entry, in
-    /// ascending order.
+    /// Every [`crate::Payload::Configuration`] in the entries after `start`, committed or not, each with the
+    /// index of its entry, in ascending order. The node takes its voters from this list, and does not search
+    /// the log for them.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// The newest complete snapshot, if there is one.
+    /// The complete snapshot with the highest index, taken or received, if there is one.
     pub snapshot: Option<SnapshotMeta>,
 }
 

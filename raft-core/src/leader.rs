@@ -47,6 +47,9 @@ pub(crate) struct Leader {
     pub(crate) transfer: Option<Transfer>,
     /// See [`Node::prefer_successor`].
     pub(crate) preferred_successor: Option<NodeId>,
+    /// The number of heartbeat intervals that have ended since this leader's removal was committed. Unlike a
+    /// deadline, this number does not make the node larger.
+    pub(crate) heartbeats_since_removal: u32,
 }
 
 impl Leader {
@@ -123,6 +126,7 @@ impl Node {
             change: None,
             transfer: None,
             preferred_successor: None,
+            heartbeats_since_removal: 0,
         });
         self.leader = Some(id);
     }
@@ -143,6 +147,7 @@ impl Node {
         leader.heartbeat_due = now.saturating_add(interval);
         leader.heartbeat_now = true;
         leader.peers.retain(|peer| peer.leaving.is_none_or(|leaving| leaving.until > now));
+        self.count_heartbeat_since_removal();
         self.readmit();
         if self.options.check_quorum
             && self.quorum_heard_at().saturating_add(timeout) <= now
@@ -194,7 +199,7 @@ impl Node {
     pub(crate) fn receive_append_response(&mut self, from: Sender, outcome: AppendOutcome) {
         let may_be_member = self.may_be_member(from);
         let now = self.now();
-        let last = self.log.last().index;
+        let last = self.log.last_sealed();
         let start = self.log.start();
         let RoleState::Leader(leader) = &mut self.role else { return };
         let round = leader.round;
@@ -254,7 +259,7 @@ impl Node {
     ) {
         let may_be_member = self.may_be_member(from);
         let now = self.now();
-        let last = self.log.last().index;
+        let last = self.log.last_sealed();
         let RoleState::Leader(leader) = &mut self.role else { return };
         let current = leader.round;
         let answered = Answered::Round { number: round, latest: current };

@@ -41,23 +41,89 @@
 //! # What a driver must do
 //!
 //! The node cannot see the disk or the state machine, so it believes what the driver reports. Raft is
-//! safe only if the driver keeps the following rules. Suppose that a driver reports a write before its
-//! sync. The node then acknowledges entries that a power failure can still erase, and the cluster can lose
-//! a committed command.
+//! safe and makes progress only if the driver keeps the following rules. Suppose that a driver reports a write
+//! before its sync. The node then acknowledges entries that a power failure can still erase, and the cluster
+//! can lose a committed command.
 //!
-//! - Carry out each [`Write`] atomically. Report [`Input::Persisted`] only when all of it is durable.
-//! - At a restart, pass everything that was reported as durable to [`Node::new`]. If the disk has lost
-//!   entries or may be an old copy, use the calls that the table above names for these cases.
-//! - Report a snapshot with [`Input::SnapshotTaken`] or [`Input::SnapshotReceived`] only when its file is
-//!   durable.
-//! - Restore the state machine from [`Effects::restore`] before you apply later entries, and apply the
-//!   entries in their order. All other effects may be carried out in any order.
-//! - Take snapshots only of applied entries. After [`Node::set_early_apply`], an applied entry might not be
-//!   durable at this node yet, so also check that the snapshot does not end after [`Node::durable`].
-//! - Answer each [`Fetch`] with the stored entries, with [`Fetched::Compacted`] if they were removed by
-//!   compaction, or with [`Fetched::Failed`] if the log cannot be read.
+//! ## The log
+//!
+//! - Carry out each [`Write`] atomically, and change the log in no other way. Report [`Input::Persisted`] once,
+//!   when all of the write is durable. If a write fails, drop the node and restart it from its disk.
+//! - Answer each [`Fetch`] with the stored entries `first..=last`. You may leave out entries at the end, but not
+//!   the first one. Answer [`Fetched::Compacted`] if the log no longer has the first entry, and
+//!   [`Fetched::Failed`] if it cannot be read.
+//!
+//! ## Starts
+//!
+//! - Give all founders of a cluster the same configuration in [`Restored::first_start`], and store it as the
+//!   start of the log. A node that joins later starts with an empty configuration.
+//! - At a restart, fill every field of [`Restored`] from the disk. If [`Restored::configurations`] lacks an
+//!   entry, the node counts the votes of former voters. Sync the files first, because a killed process can leave
+//!   data that is not durable yet.
+//! - Start with an empty state machine. The node hands out the snapshot and the later entries again.
+//! - Pass no result of an earlier node's write, fetch or state machine to a restarted node, because the ids
+//!   begin anew. Late messages do no harm if each start has its own [`Options::seed`].
+//! - A node that has lost its disk must join as a new member, with a new id or a new [`Incarnation`]. If the disk
+//!   has lost entries or may be an old copy, use the calls that the table above names for these cases.
+//!
+//! ## The state machine
+//!
+//! - Carry out [`Effects::restore`] and [`Effects::applies`] in the order of the drains, the restore first.
+//! - Keep the index of the last entry that the state contains, and skip each entry and each restore up to that
+//!   index. The state can be ahead of the effects, because you may have loaded a newer snapshot than the one
+//!   that [`Effects::restore`] names.
+//! - After each batch, report [`Input::Applied`] with the index of its last entry, even if you have skipped the
+//!   entries or they contain no command. Otherwise the node soon hands out no more entries.
+//! - Answer a read only when the state contains the entry at [`Read::index`], or at the index from
+//!   [`Node::read_by_lease`].
+//!
+//! ## Snapshots
+//!
+//! - Take a snapshot only when the state is exactly at the end of a batch. Label it with the id of the batch's
+//!   last entry and with [`Applies::configuration`]. A follower that gets the snapshot takes its voters from
+//!   this label, and [`Node::configuration`] may already be a later one.
+//! - After [`Node::set_early_apply`], store no state that contains entries after [`Node::durable`].
+//! - Store a snapshot atomically with its label. Report [`Input::SnapshotTaken`] or [`Input::SnapshotReceived`]
+//!   only when it, or a newer one, is durable. Leave the log and the state machine alone until an effect asks
+//!   for a change.
+//! - Always keep the *newest* snapshot, which is the one with the highest index. It need not be the one that was
+//!   written last: your own slow snapshot can end after a later one has arrived from the leader.
+//! - For each [`SendSnapshot`], send the newest snapshot with its label, and report [`Input::SnapshotSent`].
+//!   Report failures too, and give each transfer a time limit, because the peer gets no entries until the
+//!   report. A new request for the same peer replaces the earlier one.
+//! - Keep the log during a transfer: report no [`Input::SnapshotTaken`] until the peer's
+//!   [`PeerStatus::matched`] has reached that snapshot, the transfer has failed, or a time limit has passed.
+//!   Otherwise a busy leader removes the entries that the peer needs next, and sends snapshots without end.
+//!
+//! ## Time, messages and callers
+//!
+//! - Run a round after each input or request, and no later than [`Node::next_tick`]. Carry out all its effects,
+//!   because the node returns each of them only once.
 //! - Pass times from a clock that never goes back and keeps running while the process is paused: see
-//!   [`Input::Tick`]. Otherwise a read by a [`Lease`] can be stale.
+//!   [`Input::Tick`]. Pass a tick between the arrival of a read and [`Node::read_by_lease`]. Otherwise the read
+//!   can be stale.
+//! - Messages may be lost, repeated or reordered. But deliver them unchanged, and only within one cluster,
+//!   because the node cannot recognize a forged message or one of another cluster.
+//! - Carry messages from and to nodes outside [`Node::configuration`] too. A node that joins or lags might not
+//!   know its leader as a member. The configuration can change in each drain, so look up addresses after it.
+//! - Carry messages as large as [`Limits`] allows, and do not let a snapshot hold up the heartbeats.
+//! - Give each caller a deadline. A node that is cut off or removed might never learn the outcome of a request.
+//!   So it is best not to propose at a leader that is no longer a voter.
+//!
+//! ## Signs of a wrong driver
+//!
+//! Check [`Node::is_stopped`] after each answer to a fetch, and watch the [`Counters`] in your tests. The node
+//! can see only the following mistakes, and some of them only after they have done harm.
+//!
+//! | mistake | the node | counter |
+//! |---|---|---|
+//! | a tick goes back | keeps the later time | `malformed` |
+//! | `Persisted` names no outstanding write, or `Fetched` an id that was never used | ignores the input | `malformed` |
+//! | `Applied` is beyond [`Node::handed_out`] | ignores the excess | `malformed` |
+//! | `Compacted` for an entry that the log must have | sends the peer a snapshot, or stops if it needs the entry itself | `malformed` |
+//! | fetched entries are missing, or contradict the log or [`Restored::configurations`] | stops, and gives a [`Node::stop_reason`] | `malformed` |
+//! | a snapshot that was taken has a wrong label, or is ahead of the applied or durable entries | does not compact its log | `snapshots_refused` |
+//! | a received or restored snapshot names other members than the log has at that entry | keeps the members of its log | `snapshots_refused` |
 //!
 //! # What the node does for the driver
 //!
@@ -77,7 +143,8 @@
 //!    from the node's own disk.
 //! 5. After [`Input::SnapshotReceived`], the next write replaces the log by an empty one that starts after
 //!    the snapshot. Only when that write is durable does the node acknowledge the snapshot to the leader,
-//!    and return it as [`Effects::restore`].
+//!    and return it as [`Effects::restore`]. But if the node already has the snapshot's last entry, it keeps
+//!    its log and hands out the entries instead.
 //! 6. The node keeps the newest entries of the log in memory. This part of the log is called the
 //!    tail. An entry is removed from the tail only after it is durable. When the tail is full of
 //!    entries that are not durable yet, a follower drops appends and a leader refuses proposals.
@@ -168,6 +235,7 @@ mod send_window;
 pub mod sleep;
 mod snapshot;
 mod status;
+mod stop;
 mod term_runs;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -68,6 +68,11 @@ impl Log {
         self.terms.last()
     }
 
+    /// Returns the index of the last entry before `open`. No message or write has contained a later one.
+    pub(crate) fn last_sealed(&self) -> LogIndex {
+        LogIndex(self.last().index.0 - self.open.len() as u64)
+    }
+
     /// Returns the size of the tail: the sum of [`Entry::cost_bytes`] of its entries.
     pub(crate) fn tail_bytes(&self) -> usize {
         self.tail_bytes + self.open_bytes
@@ -141,8 +146,11 @@ impl Log {
     }
 
     /// Returns the total size in bytes of the run that contains the entry at `first` and of all later runs.
-    /// That entry must be in a run, not in `open`.
+    /// That entry must be in memory. If it is in no run yet, returns the size of `open`.
     pub(crate) fn bytes_from(&self, first: LogIndex) -> usize {
+        if first > self.last_sealed() {
+            return self.open_bytes;
+        }
         self.end_offset_bytes().wrapping_sub(self.runs[self.run_with(first)].offset_bytes)
     }
 

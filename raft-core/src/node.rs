@@ -18,6 +18,7 @@ use crate::loss::Memory;
 use crate::random::Random;
 use crate::reads::FollowerReads;
 use crate::restart::VoteLimits;
+use crate::stop::Stop;
 use crate::{
     ChangeOutcome, Configuration, Counters, Effects, EntryId, Envelope, HardState, Incarnation,
     Input, LogIndex, Message, NodeId, Options, Payload, ProposeError, Read, RestoreError, Restored,
@@ -106,7 +107,7 @@ pub struct Node {
     /// The outcome of a change of membership that ended since the last drain.
     pub(crate) change_done: Option<ChangeOutcome>,
     pub(crate) counters: Counters,
-    pub(crate) stopped: bool,
+    pub(crate) stopped: Option<Stop>,
     /// Whether an input or a request since the last drain may have an effect. If not, `drain`
     /// returns at once.
     pub(crate) has_news: bool,
@@ -195,7 +196,7 @@ impl Node {
             reads_done: Vec::new(),
             change_done: None,
             counters: Counters::default(),
-            stopped: false,
+            stopped: None,
             has_news: true,
             options,
         };
@@ -222,6 +223,7 @@ impl Node {
     /// does not contain the snapshot's last entry, the snapshot replaces the log.
     fn begin_with_snapshot(&mut self, meta: SnapshotMeta) {
         if self.log.terms().contains(meta.last) {
+            self.check_members(&meta);
             self.applying.restore = Some(meta);
             return;
         }
@@ -343,7 +345,7 @@ impl Node {
     /// needs no tick.
     #[must_use]
     pub fn next_tick(&self) -> Duration {
-        if self.stopped {
+        if self.is_stopped() {
             return Duration::MAX;
         }
         if self.clock.is_none() {
@@ -362,13 +364,6 @@ impl Node {
         election.min(self.reads.next_deadline())
     }
 
-    /// Returns whether the node has stopped because entries of its log could not be read
-    /// ([`crate::Fetched::Failed`]). A stopped node ignores all inputs.
-    #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        self.stopped
-    }
-
     /// Returns how many messages and inputs this node has refused, by reason.
     #[must_use]
     pub fn counters(&self) -> &Counters {
@@ -382,14 +377,14 @@ impl Node {
     }
 
     /// Takes in one input. This cannot fail: the node ignores invalid input and counts it in
-    /// [`Counters`].
+    /// [`Counters`]. Only the answer to a fetch can [stop](Node::is_stopped) the node.
     ///
     /// # Panics
     /// Panics if an invariant of this crate is broken. No input can cause such a panic: it always indicates a
     /// defect of this crate.
     #[inline(always)]
     pub fn step(&mut self, input: Input) {
-        if self.stopped {
+        if self.is_stopped() {
             return;
         }
         self.has_news |= self.is_news(&input);
@@ -397,7 +392,7 @@ impl Node {
             Input::Tick(now) => self.tick(now),
             Input::Receive(envelope) => self.receive(envelope),
             Input::Persisted(write) => self.persisted(write),
-            Input::Applied(index) => self.applying.applied(index),
+            Input::Applied(index) => self.applied(index),
             Input::SnapshotTaken(meta) => self.snapshot_taken(&meta),
             Input::SnapshotReceived(meta) => self.snapshot_received(meta),
             Input::SnapshotSent { to, outcome } => self.snapshot_sent(to, outcome),
@@ -420,6 +415,11 @@ impl Node {
     /// caller may propose it again, at any node.
     #[inline]
     pub fn propose(&mut self, command: Bytes) -> Result<EntryId, ProposeError> {
+        if !self.configurations.has_vote()
+            && let Some(to) = self.awaited_successor()
+        {
+            return Err(ProposeError::Transferring { to });
+        }
         let RoleState::Leader(leader) = &mut self.role else {
             return Err(ProposeError::NotLeader { leader: self.leader });
         };
@@ -462,7 +462,7 @@ impl Node {
     }
 
     fn drain_news(&mut self, effects: &mut Effects) {
-        if self.stopped {
+        if self.is_stopped() {
             self.drain_refusals(effects);
             return;
         }
@@ -538,13 +538,6 @@ impl Node {
         }
     }
 
-    /// Stops the node because its log cannot be read. A stopped node reports no leader.
-    pub(crate) fn stop(&mut self) {
-        self.stop_leading();
-        self.leader = None;
-        self.stopped = true;
-    }
-
     /// Whether `input` may have an effect. If not, the next drain has nothing to do. Most ticks
     /// have no effect, because the driver sends one in each round of its loop.
     #[inline(always)]
@@ -569,6 +562,7 @@ impl Node {
             self.reset_election_timer();
             self.honour_former_leases();
         }
+        self.counters.malformed += u64::from(now < self.now());
         self.clock = self.clock.max(Some(now));
         self.first_numbers.mix_in(now);
         self.reads.time_out(now, &mut self.reads_done);

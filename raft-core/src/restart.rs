@@ -62,7 +62,7 @@ impl Node {
     /// new vote in it, because the node may have forgotten an earlier vote. The call does nothing if `term`
     /// is below the node's own term.
     pub fn skip_term(&mut self, term: Term) {
-        if self.stopped || term < self.term || term == Term(u64::MAX) {
+        if self.is_stopped() || term < self.term || term == Term(u64::MAX) {
             return;
         }
         if term > self.term {

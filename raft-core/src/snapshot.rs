@@ -19,6 +19,9 @@ impl Node {
             self.counters.snapshots_refused += 1;
             return;
         }
+        if !self.check_members(meta) {
+            return;
+        }
         self.snapshot = meta.last;
         let start = self.compaction_point(index);
         if start <= self.log.start().index {
@@ -30,12 +33,23 @@ impl Node {
         self.disk.compact = Some(SnapshotMeta { last: self.log.start(), configuration });
     }
 
+    /// Returns whether a snapshot names the members that the log has at its last entry, and counts it if not.
+    pub(crate) fn check_members(&mut self, meta: &SnapshotMeta) -> bool {
+        let agrees = self.configurations.agree_with_snapshot(meta);
+        self.counters.snapshots_refused += u64::from(!agrees);
+        agrees
+    }
+
     /// Handles a snapshot that a leader has sent, and that is now durable at this node. If the log
     /// contains the snapshot's last entry, the log stays (§7, last paragraph). Otherwise the next
     /// write replaces the log.
     #[cold]
     pub(crate) fn snapshot_received(&mut self, meta: SnapshotMeta) {
         let index = meta.last.index;
+        let contained = self.log.terms().contains(meta.last);
+        if contained {
+            self.check_members(&meta);
+        }
         if index <= self.commit {
             return;
         }
@@ -44,7 +58,6 @@ impl Node {
             // Terms never decrease along a log (§5.3). The snapshot ends after `commit`, so its
             // last term cannot be lower than the term at `commit`.
             || self.log.terms().term(self.commit) > Some(meta.last.term);
-        let contained = self.log.terms().contains(meta.last);
         if absurd || (!contained && self.leader_state().is_some()) {
             // A snapshot covers only committed entries, and a leader's log contains all of these
             // (§5.4.3). So a leader refuses a snapshot that its log does not contain.

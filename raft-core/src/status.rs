@@ -99,7 +99,8 @@ pub struct Counters {
     /// Votes and acknowledgements from a member's incarnation that the configuration does not name. Such a
     /// member has probably lost its disk, and so has forgotten its earlier votes and entries.
     pub forgotten_incarnations: u64,
-    /// Messages with impossible content, for example with a gap between their entries.
+    /// Messages with impossible content, for example with a gap between their entries. Also
+    /// [impossible inputs of the driver](crate#signs-of-a-wrong-driver).
     pub malformed: u64,
     /// Messages of a second leader in the same term.
     pub second_leader: u64,

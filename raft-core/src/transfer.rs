@@ -12,6 +12,10 @@ use crate::{Effects, Message, Node, NodeId, TransferError};
 /// A leader that still answers its callers waits at most this many election timeouts for its disk.
 const STALL_TIMEOUTS_MAX: u32 = 5;
 
+/// A removed leader waits at most this many election timeouts for its preferred successor. That voter may answer
+/// heartbeats although its disk hangs, and the cluster accepts no proposal during the wait.
+const SUCCESSOR_TIMEOUTS_MAX: u32 = 2;
+
 /// A transfer in progress. The leader refuses proposals meanwhile, so that the target can catch up.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
@@ -65,9 +69,12 @@ impl Node {
         Ok(to)
     }
 
-    /// Names the voter that takes over if a change of membership removes or demotes this leader. The leader
-    /// then waits until that voter has all of the leader's entries, unless the voter stops responding. With
-    /// `None`, the default in each term, the voter with the longest log takes over at once.
+    /// Names the voter that takes over if a change of membership removes or demotes this leader. With `None`,
+    /// the default in each term, the voter with the longest log takes over at once.
+    ///
+    /// Once the change is committed, the leader refuses proposals, and waits until the named voter has all
+    /// entries. If that voter stops responding or needs more than two election timeouts, the voter with the
+    /// longest log takes over instead.
     ///
     /// The named voter is also the first choice of a leader whose own disk is too slow.
     pub fn prefer_successor(&mut self, id: Option<NodeId>) {
@@ -160,12 +167,10 @@ impl Node {
     #[cold]
     pub(crate) fn retire(&mut self, effects: &mut Effects) {
         let RoleState::Leader(leader) = &self.role else { return };
-        let is_done = self.configuration_is_committed() && self.own_term_is_committed();
-        if !is_done {
+        if !self.is_removed_leader() {
             return;
         }
-        let preferred =
-            leader.preferred_successor.and_then(|id| self.best_successor(leader, Some(id)));
+        let preferred = self.awaited_successor();
         let progress = preferred.and_then(|id| leader.progress(id));
         if progress.is_some_and(|peer| peer.matched < self.log.last().index) {
             return;
@@ -174,6 +179,33 @@ impl Node {
             self.tell_to_campaign(successor, effects);
         }
         self.stop_leading();
+    }
+
+    fn is_removed_leader(&self) -> bool {
+        !self.configurations.has_vote()
+            && self.configuration_is_committed()
+            && self.own_term_is_committed()
+    }
+
+    /// Returns the preferred successor, if this leader only stays to hand over to it. The leader must then
+    /// refuse proposals, because under steady load the successor would never have all entries.
+    #[cold]
+    pub(crate) fn awaited_successor(&self) -> Option<NodeId> {
+        let RoleState::Leader(leader) = &self.role else { return None };
+        let waited =
+            self.options.heartbeat_interval.saturating_mul(leader.heartbeats_since_removal);
+        let wait_max = self.options.election_timeout.saturating_mul(SUCCESSOR_TIMEOUTS_MAX);
+        if !self.is_removed_leader() || waited >= wait_max {
+            return None;
+        }
+        self.best_successor(leader, Some(leader.preferred_successor?))
+    }
+
+    pub(crate) fn count_heartbeat_since_removal(&mut self) {
+        let is_removed = self.is_removed_leader();
+        let Some(leader) = self.leader_state() else { return };
+        let count = &mut leader.heartbeats_since_removal;
+        *count = if is_removed { count.saturating_add(1) } else { 0 };
     }
 
     /// Tells `to` to campaign. The other nodes may then elect `to` although they still hear this
