@@ -10,12 +10,27 @@ use std::time::Duration;
 
 use raft_core::{
     AppendOutcome, Configuration, Entry, EntryId, Envelope, Incarnation, LogIndex, Member, Message,
-    NodeId, Payload, SnapshotMeta, Term, Vote,
+    NodeId, Payload, SnapshotMeta, Term, Vote, testing,
 };
 
 pub(crate) use self::cluster::Cluster;
 pub(crate) use self::disk::{Disk, MachineState};
 pub(crate) use self::replica::Replica;
+
+// The servers, named as in the figures of the paper.
+pub(crate) const S1: NodeId = NodeId(1);
+pub(crate) const S2: NodeId = NodeId(2);
+pub(crate) const S3: NodeId = NodeId(3);
+pub(crate) const S4: NodeId = NodeId(4);
+pub(crate) const S5: NodeId = NodeId(5);
+
+/// A cluster of `count` voters that have all applied the first entry of their leader, node 1.
+pub(crate) fn led_by_s1(count: u64) -> testing::Cluster {
+    let mut cluster = testing::Cluster::new(count);
+    assert!(cluster.elect(S1));
+    cluster.deliver(|_| true);
+    cluster
+}
 
 pub(crate) fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)

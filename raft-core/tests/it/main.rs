@@ -11,5 +11,6 @@ mod paper;
 mod properties;
 mod quorums;
 mod sleep;
+mod test_cluster;
 mod transcripts;
 mod traps;

@@ -365,22 +365,21 @@ fn pre_candidate_does_not_yield_to_a_non_voter() {
 /// refuse the pre-vote. The follower then follows the leader again.
 #[test]
 fn disconnect_from_live_leader_neither_deposes_nor_raises_term() {
-    for (count, closes) in [(3, &[2][..]), (3, &[3]), (5, &[2, 5]), (5, &[4, 3])] {
-        let mut cluster = Cluster::of(count);
-        cluster.elect(1);
+    for (count, closes) in [(3, &[S2][..]), (3, &[S3]), (5, &[S2, S5]), (5, &[S4, S3])] {
+        let mut cluster = led_by_s1(count);
         for _ in 0..50 {
-            cluster.run(150);
+            cluster.pass(ms(150));
             for node in closes {
-                cluster.at(*node).step(Input::Disconnected(NodeId(1)));
-                assert_eq!(cluster.at(*node).node.role(), Role::PreCandidate);
+                cluster.node_mut(*node).step(Input::Disconnected(S1));
+                assert_eq!(cluster.node(*node).role(), Role::PreCandidate);
             }
-            cluster.settle();
-            assert_eq!(cluster.leaders(), [1]);
+            cluster.deliver(|_| true);
+            assert_eq!(cluster.leaders(), [S1]);
         }
-        cluster.run(100);
-        for node in 1..=count {
-            let node = &cluster.at(node).node;
-            assert_eq!((node.term(), node.leader()), (Term(1), Some(NodeId(1))));
+        cluster.pass(ms(100));
+        for node in (1..=count).map(NodeId) {
+            let node = cluster.node(node);
+            assert_eq!((node.term(), node.leader()), (Term(1), Some(S1)));
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use raft_core::{
     Entry, Input, Limits, LogIndex, Message, Node, NodeId, Options, ProposeError, Replication,
-    Restored, Role,
+    Restored, Role, testing,
 };
 
 use crate::harness::*;
@@ -407,23 +407,22 @@ fn cluster_works_with_every_limit_at_its_minimum() {
             reads_pending_max: 0,
         };
     };
-    let start = |node| {
-        let options = Options { id: NodeId(node), seed: node, ..options(least) };
-        Replica::start(options, Disk::empty(voters(3)))
-    };
-    let mut cluster = Cluster::new((1..=3).map(start));
-    cluster.elect(1);
-    for _ in 0..5 {
-        cluster.run(1000);
-        assert_eq!(cluster.at(1).node.role(), Role::Leader);
-        cluster.at(1).propose("x");
+    let mut cluster = testing::Cluster::default();
+    for id in 1..=3 {
+        cluster.add(Options { id: NodeId(id), seed: id, ..options(least) }, voters(3));
     }
-    cluster.run(1000);
-    cluster.at(1).take_snapshot(6);
-    cluster.at(1).propose("x");
-    cluster.run(1000);
-    for id in [1, 2, 3] {
-        assert_eq!(cluster.at(id).applied.len(), 7, "at {id}");
+    assert!(cluster.elect(S1));
+    for _ in 0..5 {
+        cluster.pass(ms(1000));
+        assert_eq!(cluster.node(S1).role(), Role::Leader);
+        cluster.node_mut(S1).propose("x".into()).unwrap();
+    }
+    cluster.pass(ms(1000));
+    cluster.take_snapshot(S1);
+    cluster.node_mut(S1).propose("x".into()).unwrap();
+    cluster.pass(ms(1000));
+    for id in [S1, S2, S3] {
+        assert_eq!(cluster.applied(id).len(), 7, "at {id}");
     }
 }
 

@@ -1,4 +1,5 @@
-//! A cluster of replicas. Their messages wait until the test delivers them.
+//! A cluster for tests that stall or edit a disk, give each node its own clock, or cut a link in one
+//! direction. For other tests, prefer `raft_core::testing::Cluster`, which checks safety.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

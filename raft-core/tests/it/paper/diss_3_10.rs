@@ -315,20 +315,20 @@ fn voter_with_a_live_leader_grants_a_vote_for_a_transfer() {
 /// leader without an election timeout.
 #[test]
 fn target_leads_without_an_election_timeout() {
-    for (count, to) in [(2, 2), (3, 3), (5, 4)] {
-        let mut cluster = Cluster::of(count);
-        cluster.elect(1);
-        cluster.run(300);
-        cluster.at(1).propose("a");
-        transfer(cluster.at(1), Some(to)).unwrap();
-        cluster.settle();
+    for (count, to) in [(2, S2), (3, S3), (5, S4)] {
+        let mut cluster = led_by_s1(count);
+        cluster.pass(ms(300));
+        cluster.node_mut(S1).propose("a".into()).unwrap();
+        cluster.deliver(|_| false);
+        cluster.node_mut(S1).transfer_leadership(Some(to)).unwrap();
+        cluster.deliver(|_| true);
         assert_eq!(cluster.leaders(), [to], "of {count}");
-        assert_eq!(cluster.at(1).node.leader(), Some(NodeId(to)));
-        assert_eq!(cluster.at(1).node.transferring(), None);
-        cluster.at(to).propose("b");
-        cluster.run(200);
-        for node in 1..=count {
-            assert_eq!(text(&cluster.at(node).applied), "- a - b", "at {node}");
+        assert_eq!(cluster.node(S1).leader(), Some(to));
+        assert_eq!(cluster.node(S1).transferring(), None);
+        cluster.node_mut(to).propose("b".into()).unwrap();
+        cluster.pass(ms(200));
+        for node in (1..=count).map(NodeId) {
+            assert_eq!(text(cluster.applied(node)), "- a - b", "at {node}");
         }
     }
 }

@@ -87,21 +87,20 @@ fn without_check_quorum_a_leader_stays() {
 /// leader follows the new one.
 #[test]
 fn leader_in_a_minority_partition_steps_down() {
-    let mut cluster = Cluster::of(5);
-    cluster.elect(1);
-    cluster.run(300);
-    cluster.partition(&[1, 2]);
-    cluster.at(1).propose("lost");
-    cluster.run(5000);
-    assert_ne!(cluster.at(1).node.role(), Role::Leader);
+    let mut cluster = led_by_s1(5);
+    cluster.pass(ms(300));
+    cluster.partition(&[S1, S2]);
+    cluster.node_mut(S1).propose("lost".into()).unwrap();
+    cluster.pass(ms(5000));
+    assert_ne!(cluster.node(S1).role(), Role::Leader);
     let leader = cluster.leaders()[0];
-    assert!([3, 4, 5].contains(&leader));
-    cluster.at(leader).propose("kept");
-    cluster.run(300);
+    assert!([S3, S4, S5].contains(&leader));
+    cluster.node_mut(leader).propose("kept".into()).unwrap();
+    cluster.pass(ms(300));
     cluster.heal();
-    cluster.run(5000);
-    for node in 1..=5 {
-        assert_eq!(text(&cluster.at(node).applied), "- - kept", "at {node}");
-        assert_eq!(cluster.at(node).node.leader(), Some(NodeId(leader)));
+    cluster.pass(ms(5000));
+    for node in (1..=5).map(NodeId) {
+        assert_eq!(text(cluster.applied(node)), "- - kept", "at {node}");
+        assert_eq!(cluster.node(node).leader(), Some(leader));
     }
 }

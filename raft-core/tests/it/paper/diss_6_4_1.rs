@@ -2,7 +2,7 @@
 
 use raft_core::{
     Configuration, Lease, LogIndex, Message, Node, NodeId, Options, ReadRefused, RestoreError,
-    Role, Term,
+    Role, Term, testing,
 };
 
 use crate::harness::*;
@@ -411,24 +411,24 @@ fn options_that_contradict_each_other_are_refused() {
 #[test]
 fn no_lease_is_held_by_one_leader_while_another_leads() {
     for restarts in [false, true] {
-        let start = |id| {
-            Replica::start(with_lease(id, EXACT), Disk::empty(voters(3))).counting_suspension()
-        };
-        let mut cluster = Cluster::new((1..=3).map(start));
-        cluster.elect(1);
-        cluster.run(300);
-        assert!(cluster.at(1).node.read_by_lease().is_some());
-        cluster.partition(&[1]);
+        let mut cluster = testing::Cluster::default();
+        for id in 1..=3 {
+            cluster.add(with_lease(id, EXACT), voters(3));
+        }
+        assert!(cluster.elect(S1));
+        cluster.pass(ms(300));
+        assert!(cluster.node_mut(S1).read_by_lease().is_some());
+        cluster.partition(&[S1]);
         if restarts {
-            cluster.restart(2);
-            cluster.restart(3);
+            cluster.restart(S2);
+            cluster.restart(S3);
         }
         let mut holds = Vec::new();
-        while cluster.leaders().iter().all(|leader| *leader == 1) {
-            holds.push(cluster.at(1).node.read_by_lease().is_some());
-            cluster.run(50);
+        while cluster.leaders().iter().all(|leader| *leader == S1) {
+            holds.push(cluster.node_mut(S1).read_by_lease().is_some());
+            cluster.pass(ms(50));
         }
-        assert!(cluster.at(1).node.read_by_lease().is_none(), "{:?} lead", cluster.leaders());
+        assert!(cluster.node_mut(S1).read_by_lease().is_none(), "{:?} lead", cluster.leaders());
         assert!(holds[0] && holds.len() >= 10, "it was elected after {} ms", 50 * holds.len());
     }
 }

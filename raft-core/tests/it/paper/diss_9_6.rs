@@ -84,16 +84,15 @@ fn a_pre_vote_may_be_granted_to_many() {
 /// since the other servers will have been receiving regular heartbeats from the leader."
 #[test]
 fn partitioned_server_does_not_disrupt_when_it_rejoins() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
-    let term = cluster.at(1).node.term();
-    cluster.partition(&[3]);
-    cluster.run(60_000);
-    assert_eq!(cluster.at(3).node.term(), term);
+    let mut cluster = led_by_s1(3);
+    let term = cluster.node(S1).term();
+    cluster.partition(&[S3]);
+    cluster.pass(ms(60_000));
+    assert_eq!(cluster.node(S3).term(), term);
     cluster.heal();
-    cluster.run(5000);
-    assert_eq!((cluster.leaders(), cluster.at(1).node.term()), (vec![1], term));
-    assert_eq!(cluster.at(3).node.leader(), Some(NodeId(1)));
+    cluster.pass(ms(5000));
+    assert_eq!((cluster.leaders(), cluster.node(S1).term()), (vec![S1], term));
+    assert_eq!(cluster.node(S3).leader(), Some(S1));
 }
 
 /// "Once the server receives a heartbeat from the leader itself, it will return to the follower state (in the same

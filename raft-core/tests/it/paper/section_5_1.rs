@@ -1,6 +1,6 @@
 //! §5.1 Raft basics.
 
-use raft_core::{LogIndex, Message, NodeId, Options, Role, Term};
+use raft_core::{LogIndex, Message, NodeId, Options, Role, Term, testing};
 
 use crate::harness::*;
 
@@ -21,13 +21,13 @@ fn followers_send_no_requests_on_their_own() {
 /// "In normal operation there is exactly one leader and all of the other servers are followers."
 #[test]
 fn cluster_has_one_leader_and_otherwise_followers() {
-    let mut cluster = Cluster::of(5);
-    cluster.run(5000);
+    let mut cluster = testing::Cluster::new(5);
+    cluster.pass(ms(5000));
     assert_eq!(cluster.leaders().len(), 1);
     let leader = cluster.leaders()[0];
-    for id in (1..=5).filter(|id| *id != leader) {
-        assert_eq!(cluster.at(id).node.role(), Role::Follower);
-        assert_eq!(cluster.at(id).node.leader(), Some(NodeId(leader)));
+    for id in (1..=5).map(NodeId).filter(|id| *id != leader) {
+        assert_eq!(cluster.node(id).role(), Role::Follower);
+        assert_eq!(cluster.node(id).leader(), Some(leader));
     }
 }
 

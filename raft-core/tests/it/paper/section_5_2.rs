@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_core::{Message, NodeId, Options, Role, Term};
+use raft_core::{Message, NodeId, Options, Role, Term, testing};
 
 use crate::harness::*;
 
@@ -291,9 +291,11 @@ fn candidate_repeats_unanswered_vote_requests() {
 #[test]
 fn servers_that_start_together_elect_one_leader() {
     for count in [2, 3, 5, 7] {
-        let start = |id| Replica::start(plain(id), Disk::empty(voters(count)));
-        let mut cluster = Cluster::new((1..=count).map(start));
-        cluster.run(5000);
+        let mut cluster = testing::Cluster::default();
+        for id in 1..=count {
+            cluster.add(plain(id), voters(count));
+        }
+        cluster.pass(ms(5000));
         assert_eq!(cluster.leaders().len(), 1, "of {count}");
     }
 }

@@ -32,18 +32,17 @@ fn leader_applies_an_entry_after_a_majority_has_it() {
 /// indefinitely (even after it has responded to the client) until all followers eventually store all log entries."
 #[test]
 fn leader_retries_until_all_followers_have_all_entries() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
-    cluster.partition(&[3]);
+    let mut cluster = led_by_s1(3);
+    cluster.partition(&[S3]);
     for i in 0..10 {
-        cluster.at(1).propose(&i.to_string());
-        cluster.run(1000);
+        cluster.node_mut(S1).propose(i.to_string().into()).unwrap();
+        cluster.pass(ms(1000));
     }
-    assert_eq!(cluster.at(1).node.commit(), LogIndex(11));
+    assert_eq!(cluster.node(S1).commit(), LogIndex(11));
     cluster.heal();
-    cluster.run(3000);
-    assert_eq!(text(&cluster.at(3).applied), text(&cluster.at(1).applied));
-    assert_eq!(cluster.at(3).applied.len(), cluster.at(1).applied.len());
+    cluster.pass(ms(3000));
+    assert_eq!(text(cluster.applied(S3)), text(cluster.applied(S1)));
+    assert_eq!(cluster.applied(S3).len(), cluster.applied(S1).len());
 }
 
 /// "A log entry is committed once the leader that created the entry has replicated it on a majority of the servers."

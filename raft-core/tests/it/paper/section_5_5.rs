@@ -1,6 +1,6 @@
 //! §5.5 Follower and candidate crashes.
 
-use raft_core::{LogIndex, Message, Role, Term};
+use raft_core::{LogIndex, Message, Role, Term, testing};
 
 use crate::harness::*;
 
@@ -9,26 +9,25 @@ use crate::harness::*;
 /// successfully."
 #[test]
 fn leader_retries_append_entries_until_a_restart() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
-    cluster.kill(3);
-    cluster.at(1).propose("a");
-    cluster.run(20_000);
-    cluster.restart(3);
-    cluster.run(1000);
-    assert_eq!(text(&cluster.at(3).applied), "- a");
-    assert_eq!(cluster.leaders(), [1]);
+    let mut cluster = led_by_s1(3);
+    cluster.crash(S3);
+    cluster.node_mut(S1).propose("a".into()).unwrap();
+    cluster.pass(ms(20_000));
+    cluster.restart(S3);
+    cluster.pass(ms(1000));
+    assert_eq!(text(cluster.applied(S3)), "- a");
+    assert_eq!(cluster.leaders(), [S1]);
 }
 
 #[test]
 fn candidate_retries_request_vote_until_a_restart() {
-    let mut cluster = Cluster::of(3);
-    cluster.kill(2);
-    cluster.kill(3);
-    cluster.run(5000);
-    assert_eq!(cluster.leaders(), Vec::<u64>::new());
-    cluster.restart(2);
-    cluster.run(5000);
+    let mut cluster = testing::Cluster::new(3);
+    cluster.crash(S2);
+    cluster.crash(S3);
+    cluster.pass(ms(5000));
+    assert_eq!(cluster.leaders(), []);
+    cluster.restart(S2);
+    cluster.pass(ms(5000));
     assert_eq!(cluster.leaders().len(), 1);
 }
 

@@ -2,7 +2,7 @@
 
 use raft_core::{
     Configuration, Input, Lease, LogIndex, Message, Node, NodeId, Options, Replication,
-    RestoreError, Role, Term,
+    RestoreError, Role, Term, testing,
 };
 
 use crate::harness::*;
@@ -97,23 +97,25 @@ fn nodes_with_mixed_settings_find_a_leader_again() {
             let id = NodeId(node);
             Options { pre_vote, check_quorum, ..Options::new(id) }
         };
-        let disk = || Disk::empty(voters(3));
-        let mut cluster = Cluster::new((1..=3).map(|id| Replica::start(options(id), disk())));
-        cluster.run(5000);
+        let mut cluster = testing::Cluster::default();
+        for id in 1..=3 {
+            cluster.add(options(id), voters(3));
+        }
+        cluster.pass(ms(5000));
         let first = cluster.leaders();
         assert_eq!(first.len(), 1, "settings {combination}");
         // A follower is cut off, and comes back with the term that it has reached in the meantime.
-        let other = first[0] % 3 + 1;
+        let other = NodeId(first[0].0 % 3 + 1);
         cluster.partition(&[other]);
-        cluster.run(10_000);
+        cluster.pass(ms(10_000));
         cluster.heal();
-        cluster.run(10_000);
+        cluster.pass(ms(10_000));
         assert_eq!(cluster.leaders().len(), 1, "settings {combination}");
         let leader = cluster.leaders()[0];
-        let id = cluster.at(leader).propose("x");
-        cluster.run(1000);
-        for node in 1..=3 {
-            assert!(cluster.at(node).node.commit() >= id.index, "settings {combination}");
+        let id = cluster.node_mut(leader).propose("x".into()).unwrap();
+        cluster.pass(ms(1000));
+        for node in (1..=3).map(NodeId) {
+            assert!(cluster.node(node).commit() >= id.index, "settings {combination}");
         }
     }
 }
@@ -264,32 +266,33 @@ fn a_request_for_a_vote_does_not_depose_a_leader_that_is_heard() {
 /// leadership.
 #[test]
 fn a_leader_with_a_quorum_never_campaigns() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
-    let term = cluster.at(1).node.term();
-    cluster.run(20_000);
-    assert_eq!((cluster.leaders(), cluster.at(1).node.term()), (vec![1], term));
+    let mut cluster = led_by_s1(3);
+    let term = cluster.node(S1).term();
+    cluster.pass(ms(20_000));
+    assert_eq!((cluster.leaders(), cluster.node(S1).term()), (vec![S1], term));
 }
 
 /// A fault in openraft (#1467): the status still shows a leader that is dead.
 #[test]
 fn status_shows_no_leader_that_is_no_longer_heard() {
-    let learner = Configuration::new([1, 2, 3].map(NodeId), [NodeId(4)]);
-    let start = |id| Replica::start(Options::new(NodeId(id)), Disk::empty(learner.clone()));
-    let mut cluster = Cluster::new((1..=4).map(start));
-    cluster.elect(1);
-    cluster.run(300);
-    let shown = |cluster: &mut Cluster, ids: &[u64]| -> Vec<Option<NodeId>> {
-        ids.iter().map(|id| cluster.at(*id).node.status().leader).collect()
+    let learner = Configuration::new([1, 2, 3].map(NodeId), [S4]);
+    let mut cluster = testing::Cluster::default();
+    for id in 1..=4 {
+        cluster.add(Options::new(NodeId(id)), learner.clone());
+    }
+    assert!(cluster.elect(S1));
+    cluster.pass(ms(300));
+    let shown = |cluster: &testing::Cluster, ids: &[NodeId]| -> Vec<Option<NodeId>> {
+        ids.iter().map(|id| cluster.node(*id).status().leader).collect()
     };
-    assert_eq!(shown(&mut cluster, &[1, 2, 3, 4]), [Some(NodeId(1)); 4]);
+    assert_eq!(shown(&cluster, &[S1, S2, S3, S4]), [Some(S1); 4]);
     // Now no node reaches any other. Nodes 2 to 4 hear no leader, and the leader gets no answers.
-    cluster.partition(&[1]);
-    cluster.partition(&[3]);
-    cluster.partition(&[4]);
-    cluster.run(1500);
-    assert_eq!(shown(&mut cluster, &[1, 2, 3, 4]), [None; 4]);
-    assert_eq!(cluster.leaders(), Vec::<u64>::new());
+    cluster.partition(&[S1]);
+    cluster.partition(&[S3]);
+    cluster.partition(&[S4]);
+    cluster.pass(ms(1500));
+    assert_eq!(shown(&cluster, &[S1, S2, S3, S4]), [None; 4]);
+    assert_eq!(cluster.leaders(), []);
 }
 
 /// A fault in openraft (#898): after a follower has lost its disk, the leader or the follower

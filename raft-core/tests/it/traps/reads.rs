@@ -403,16 +403,15 @@ fn every_accepted_read_has_one_outcome_and_none_is_stale() {
 /// transfer.
 #[test]
 fn read_during_a_transfer_is_answered_or_refused() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
-    cluster.run(300);
-    cluster.at(1).node.transfer_leadership(Some(NodeId(2))).unwrap();
-    cluster.at(1).drain();
-    let asked = [1, 2, 3].map(|node| (node, read(cluster.at(node))));
-    cluster.settle();
-    assert_eq!(cluster.at(2).node.role(), Role::Leader);
+    let mut cluster = led_by_s1(3);
+    cluster.pass(ms(300));
+    cluster.node_mut(S1).transfer_leadership(Some(S2)).unwrap();
+    cluster.deliver(|_| false);
+    let asked = [S1, S2, S3].map(|node| (node, cluster.node_mut(node).read_index().unwrap()));
+    cluster.deliver(|_| true);
+    assert_eq!(cluster.node(S2).role(), Role::Leader);
     for (node, id) in asked {
-        let found = cluster.at(node).reads.clone();
+        let found = cluster.reads(node);
         let expected = [Ok(LogIndex(1)), Err(ReadRefused::LostLeader)];
         assert!(found.len() == 1 && found[0].id == id, "at {node}: {found:?}");
         assert!(expected.contains(&found[0].index), "at {node}: {found:?}");

@@ -387,13 +387,12 @@ fn entries_leave_while_earlier_ones_are_on_their_way() {
 /// A fault in openraft (#54): new entries are sent only with the next heartbeat.
 #[test]
 fn a_command_is_committed_everywhere_without_a_tick() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
-    cluster.at(1).propose("a");
-    cluster.settle();
-    for node in 1..=3 {
-        assert_eq!(cluster.at(node).node.commit(), LogIndex(2), "at {node}");
-        assert_eq!(text(&cluster.at(node).applied), "- a");
+    let mut cluster = led_by_s1(3);
+    cluster.node_mut(S1).propose("a".into()).unwrap();
+    cluster.deliver(|_| true);
+    for node in (1..=3).map(NodeId) {
+        assert_eq!(cluster.node(node).commit(), LogIndex(2), "at {node}");
+        assert_eq!(text(cluster.applied(node)), "- a");
     }
 }
 
