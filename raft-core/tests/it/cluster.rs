@@ -2,6 +2,7 @@
 //! checks the five properties of the paper's Figure 3, and that no message claims more than the
 //! sender's disk holds.
 
+mod calls;
 mod checker;
 mod members;
 
@@ -14,6 +15,7 @@ use raft_core::{
     Options, Role, SnapshotMeta, SnapshotOutcome, Write,
 };
 
+pub(crate) use crate::cluster::calls::Call;
 use crate::cluster::checker::{Checker, check_promise};
 use crate::harness::{Disk, MachineState};
 
@@ -51,6 +53,12 @@ pub(crate) struct Cluster {
     pub(crate) transfers: Vec<(NodeId, NodeId)>,
     /// Links on which messages are lost, as (sender, receiver).
     pub(crate) cut: Vec<(NodeId, NodeId)>,
+    /// The node whose writes do not complete.
+    pub(crate) stalled: Option<NodeId>,
+    /// Whether changes of membership use `Node::change_membership_checked`.
+    pub(crate) checks_changes: bool,
+    /// The last entry that each damaged disk had before its damage.
+    lost: BTreeMap<(NodeId, Incarnation), EntryId>,
     /// Machines that were replaced while they were running, in the state that they had when they
     /// were replaced.
     away: BTreeMap<(NodeId, Incarnation), Server>,
@@ -116,6 +124,10 @@ happened! {
     /// Completed membership changes after which at least one voter has a new disk, because its old
     /// disk was lost.
     readmitted,
+    cancelled,
+    odd_inputs,
+    /// Disks that lost their last entry.
+    damaged,
 }
 
 const NETWORK_MAX: usize = 400;
@@ -157,6 +169,9 @@ impl Cluster {
             network: Vec::new(),
             transfers: Vec::new(),
             cut: Vec::new(),
+            stalled: None,
+            checks_changes: false,
+            lost: BTreeMap::new(),
             away: BTreeMap::new(),
             options: members.iter().map(|id| (*id, options(*id))).collect(),
             checker: Checker::default(),
@@ -196,6 +211,10 @@ impl Cluster {
         server.lives += 1;
         options.seed = id.0 * 1_000 + server.lives;
         let mut node = Node::new(options, server.disk.restored()).expect("the disk is consistent");
+        assert_eq!(node.counters().snapshots_refused, 0, "the snapshot agrees with the log");
+        if let Some(last) = self.lost.get(&(id, server.disk.incarnation)) {
+            node.set_lost(*last);
+        }
         node.set_clock_counts_suspension(true);
         server.applies_early = !(id.0 + server.lives).is_multiple_of(3);
         node.set_early_apply(server.applies_early);
@@ -227,7 +246,18 @@ impl Cluster {
             server.ticked = now;
         }
         let commit = node.commit();
+        let before = *node.counters();
+        let may_be_late = matches!(input, Input::Receive(_));
+        let may_be_refused = if let Input::SnapshotTaken(meta) = &input {
+            meta.last.index > node.durable()
+        } else {
+            node.role() == Role::Leader
+        };
         node.step(input);
+        let after = node.counters();
+        assert!(may_be_late || after.malformed == before.malformed, "the driver is right");
+        assert!(may_be_refused || after.snapshots_refused == before.snapshots_refused);
+        assert_eq!(node.stop_reason(), None);
         assert!(node.commit() >= commit, "the commit index never goes back");
         self.checker.check(&self.servers, id, &mut self.happened);
         self.checker.check_leases(&self.servers, self.now, &mut self.happened);
@@ -273,7 +303,7 @@ impl Cluster {
     /// Completes the outstanding write of the disk.
     pub(crate) fn persist(&mut self, id: NodeId, drain: bool) {
         let server = self.servers.get_mut(&id).unwrap();
-        let Some(write) = server.write.take() else { return };
+        let Some(write) = server.write.take_if(|_| self.stalled != Some(id)) else { return };
         let last = server.disk.last().index;
         let in_force = server.disk.configuration_index();
         assert!(
@@ -367,26 +397,32 @@ impl Cluster {
     /// Delivers messages and completes disk work until nothing is left to do at the current time.
     pub(crate) fn settle(&mut self) {
         for _ in 0..10_000 {
-            let busy = |server: &Server| {
-                server.write.is_some() || !server.fetches.is_empty() || server.applying.is_some()
+            let busy = |(id, server): (&NodeId, &Server)| {
+                let writes = server.write.is_some() && self.stalled != Some(*id);
+                writes || !server.fetches.is_empty() || server.applying.is_some()
             };
             if self.network.is_empty()
                 && self.transfers.is_empty()
-                && !self.servers.values().any(busy)
+                && !self.servers.iter().any(busy)
             {
                 return;
             }
-            for _ in 0..self.network.len() {
-                self.deliver(0, false, true);
-            }
-            self.finish_transfer(true, true);
-            for id in self.ids() {
-                self.persist(id, true);
-                self.answer_fetch(id, true);
-                self.report_applied(id, true);
-            }
+            self.advance();
         }
         panic!("the cluster does not come to rest: {} messages", self.network.len());
+    }
+
+    /// Delivers the messages in transit, but not their answers, and completes one piece of work of each kind.
+    pub(crate) fn advance(&mut self) {
+        for _ in 0..self.network.len() {
+            self.deliver(0, false, true);
+        }
+        self.finish_transfer(true, true);
+        for id in self.ids() {
+            self.persist(id, true);
+            self.answer_fetch(id, true);
+            self.report_applied(id, true);
+        }
     }
 
     pub(crate) fn drain(&mut self, id: NodeId) {

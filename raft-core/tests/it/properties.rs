@@ -1,6 +1,8 @@
 //! Random tests with lost, duplicated and reordered messages, crashes that keep only durable state,
-//! slow disks, small limits and membership changes. After each step [`crate::cluster`] checks the
+//! slow and stalled disks, and all calls and options. After each step [`crate::cluster`] checks the
 //! properties of Figure 3. At the end all faults are repaired, and the cluster must make progress.
+
+mod any_input;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,7 +13,7 @@ use raft_core::{
     LogIndex, Member, Message, Node, NodeId, Options, Payload, ReadOutcome, Restored, Role, Term,
 };
 
-use crate::cluster::{Cluster, Happened};
+use crate::cluster::{Call, Cluster, Happened};
 
 /// An event of a random test. The fields `node`, `peer`, `from`, `to` and `at` select a node, a
 /// message or a disk by its position in a list. A position beyond the end wraps around.
@@ -97,6 +99,23 @@ enum Event {
     },
     /// The leader gets a command, and the other nodes store it first.
     SlowLeaderDisk,
+    /// The disk of this node, and of no other, completes no write from now on.
+    Stall {
+        node: Option<u8>,
+    },
+    /// A node's disk loses its last entry.
+    Damage {
+        node: u8,
+    },
+    Call {
+        node: u8,
+        call: Call,
+    },
+    /// The leader gets impossible inputs and a tick between a proposal and its drain.
+    OddInputs {
+        kind: u8,
+        ms: u8,
+    },
     /// For four times `ms` milliseconds, messages arrive in order and writes complete. Cut links
     /// and stopped nodes stay as they are.
     Calm {
@@ -107,7 +126,7 @@ enum Event {
 impl Arbitrary for Event {
     fn arbitrary(g: &mut Gen) -> Event {
         let byte = u8::arbitrary;
-        match u16::arbitrary(g) % 116 {
+        match u16::arbitrary(g) % 124 {
             0..7 => Event::Tick { ms: byte(g) % 64 },
             7 => Event::Tick { ms: byte(g) },
             8 => Event::Calm { ms: byte(g) },
@@ -133,7 +152,27 @@ impl Arbitrary for Event {
             105 => Event::BringBack { at: byte(g), as_it_was: bool::arbitrary(g) },
             106..109 => Event::TransferLeadership { node: byte(g), to: Option::arbitrary(g) },
             109 => Event::SlowLeaderDisk,
+            110 => Event::Stall { node: (byte(g) % 4 == 1).then(|| byte(g)) },
+            111 => Event::Damage { node: byte(g) },
+            112..117 => Event::Call { node: byte(g), call: Call::arbitrary(g) },
+            117 => Event::OddInputs { kind: byte(g), ms: byte(g) },
             _ => Event::Read { node: byte(g) },
+        }
+    }
+}
+
+impl Arbitrary for Call {
+    fn arbitrary(g: &mut Gen) -> Call {
+        let is_on = bool::arbitrary(g);
+        match u8::arbitrary(g) % 11 {
+            0 | 1 => Call::EarlyApply(is_on),
+            2 => Call::CountsSuspension(is_on),
+            3 => Call::HoldChange(is_on),
+            4 => Call::ExtendCatchUp,
+            5 => Call::CancelChange,
+            6 => Call::LimitVotes { is_trusted: is_on },
+            7 => Call::SkipTerm,
+            _ => Call::PreferSuccessor(Option::arbitrary(g)),
         }
     }
 }
@@ -141,7 +180,7 @@ impl Arbitrary for Event {
 /// A random test: the settings of a cluster, and the events that happen to it.
 #[derive(Clone, Debug)]
 struct Story {
-    settings: u16,
+    settings: u32,
     /// Omits some calls of `Node::drain`, so that a node handles several inputs before the next
     /// call. The test does not call `drain` after an event whose index is a multiple of this
     /// number. With 0, it calls `drain` after each event.
@@ -151,9 +190,9 @@ struct Story {
 
 impl Arbitrary for Story {
     fn arbitrary(g: &mut Gen) -> Story {
-        let length = 200 + usize::arbitrary(g) % 1_800;
+        let length = 200 + usize::arbitrary(g) % 1_950;
         let events = (0..length).map(|_| Event::arbitrary(g)).collect();
-        Story { settings: u16::arbitrary(g), lazy: u8::arbitrary(g), events }
+        Story { settings: u32::arbitrary(g), lazy: u8::arbitrary(g), events }
     }
 
     fn shrink(&self) -> Box<dyn Iterator<Item = Story>> {
@@ -162,8 +201,8 @@ impl Arbitrary for Story {
     }
 }
 
-fn options(id: NodeId, settings: u16) -> Options {
-    let on = |bit: u16| settings & (1 << bit) != 0;
+fn options(id: NodeId, settings: u32) -> Options {
+    let on = |bit: u32| settings & (1 << bit) != 0;
     let mut options = Options::new(id);
     // PreVote and CheckQuorum are on for all nodes, for none, or for every second one.
     options.pre_vote = on(0) || (on(1) && id.0.is_multiple_of(2));
@@ -181,22 +220,41 @@ fn options(id: NodeId, settings: u16) -> Options {
         limits.applying_entries_max = 2;
         limits.write_bytes_max = 200;
     }
+    if on(16) && on(17) {
+        limits.message_entries_max = 1;
+        limits.inflight_bytes_max = 1;
+        limits.applying_bytes_max = 1;
+    }
+    if on(18) && on(19) {
+        limits.command_bytes_max = 200;
+        limits.uncommitted_entries_max = 3;
+        limits.kept_bytes_max = 200;
+        limits.reads_pending_max = 1;
+    }
     limits.kept_entries_max = if on(7) { 0 } else { 3 };
+    if on(20) && on(21) {
+        options.election_timeout = Duration::from_millis(300);
+        options.heartbeat_interval = Duration::from_millis(140);
+    }
+    if on(22) {
+        options.write_stall_max = options.election_timeout * 2;
+    }
+    let clock_drift_ppm = if on(23) { 100_000 } else { 0 };
     // A lease needs CheckQuorum on all nodes.
-    options.lease = (on(2) && on(8)).then_some(Lease { clock_drift_ppm: 0 });
+    options.lease = (on(2) && on(8)).then_some(Lease { clock_drift_ppm });
     options.catch_up_max = Duration::from_millis(if on(9) { 200 } else { 3_000 });
     options
 }
 
 /// Returns `true` if all nodes use PreVote or all use CheckQuorum. A removed node that does not
 /// know of its removal then cannot disturb the others.
-fn removed_nodes_are_harmless(settings: u16) -> bool {
+fn removed_nodes_are_harmless(settings: u32) -> bool {
     settings & 0b101 != 0
 }
 
 /// The configuration with which the cluster starts. If bit 10 of `settings` is set, it does not
 /// name the incarnations of its members.
-fn beginning(configuration: &Configuration, settings: u16) -> Configuration {
+fn beginning(configuration: &Configuration, settings: u32) -> Configuration {
     if settings & (1 << 10) == 0 {
         return configuration.clone();
     }
@@ -232,6 +290,8 @@ fn target(cluster: &Cluster, voters: u8, learners: u8, named: u8) -> Configurati
 fn tell(story: &Story, configuration: &Configuration, spares: u64) -> Happened {
     let configuration = beginning(configuration, story.settings);
     let mut cluster = Cluster::new(configuration, spares, |id| options(id, story.settings));
+    let on = |bit: u32| story.settings & (1 << bit) != 0;
+    cluster.checks_changes = on(24);
     let ids = cluster.ids();
     let node = |n: &u8| ids[usize::from(*n) % ids.len()];
     // Three of four requests go to the leader, because other nodes refuse them.
@@ -253,7 +313,9 @@ fn tell(story: &Story, configuration: &Configuration, spares: u64) -> Happened {
             Event::Persist { node: n } => cluster.persist(node(n), drain),
             Event::Propose { node: n, bytes } => {
                 cluster.propose(node(n), (*bytes).into());
-                cluster.drain(node(n));
+                if drain {
+                    cluster.drain(node(n));
+                }
             }
             Event::Applied { node: n } => cluster.report_applied(node(n), drain),
             Event::Fetched { node: n } => cluster.answer_fetch(node(n), drain),
@@ -282,11 +344,39 @@ fn tell(story: &Story, configuration: &Configuration, spares: u64) -> Happened {
             }
             Event::Read { node: n } => cluster.read(node(n)),
             Event::SlowLeaderDisk => propose_with_slow_disk(&mut cluster),
+            Event::Stall { node: n } => cluster.stalled = n.as_ref().map(node),
+            Event::Damage { node: n } => cluster.damage(node(n)),
+            Event::Call { node: n, call } => cluster.call(asked(&cluster, n), *call, drain),
+            Event::OddInputs { kind, ms } => {
+                cluster.propose_with_odd_inputs(*kind, Duration::from_millis((*ms).into()));
+            }
             Event::Calm { ms } => cluster.run(Duration::from_millis(u64::from(*ms) * 4)),
         }
     }
     heal_and_go_on(&mut cluster, story.settings);
+    if on(25) && on(26) && ids.len() > 3 {
+        demote_leader_under_load(&mut cluster, on(27));
+    }
     cluster.happened
+}
+
+/// Replaces the leader of three voters by the fourth node. The leader must hand over although it gets commands
+/// all the time, and even if the disk of its preferred successor `stalls`.
+fn demote_leader_under_load(cluster: &mut Cluster, stalls: bool) {
+    let leader = cluster.leader().unwrap();
+    let ids = cluster.ids();
+    let at = (0..3).find(|at: &u8| ids[usize::from(*at)] == leader).unwrap();
+    let successor = (at + 1) % 3;
+    cluster.call(leader, Call::PreferSuccessor(Some(successor)), true);
+    cluster.stalled = stalls.then_some(ids[usize::from(successor)]);
+    assert!(cluster.change(leader, &target(cluster, 0b1111 & !(1 << at), 0xff, 0xff)));
+    let has_left = (0..100).any(|_| {
+        cluster.propose(leader, 8);
+        cluster.tick(Duration::from_millis(20), true);
+        cluster.advance();
+        cluster.leader() != Some(leader)
+    });
+    assert!(has_left, "a demoted leader hands over within 2 s");
 }
 
 fn propose_with_slow_disk(cluster: &mut Cluster) {
@@ -306,8 +396,9 @@ fn propose_with_slow_disk(cluster: &mut Cluster) {
 
 /// Repairs all faults, and checks that the cluster works again: it has a leader within 10 s of
 /// simulated time, it can change its members, and every member applies a new command.
-fn heal_and_go_on(cluster: &mut Cluster, settings: u16) {
+fn heal_and_go_on(cluster: &mut Cluster, settings: u32) {
     cluster.cut.clear();
+    cluster.stalled = None;
     for id in cluster.ids() {
         cluster.start(id);
         cluster.drain(id);
@@ -336,7 +427,7 @@ fn heal_and_go_on(cluster: &mut Cluster, settings: u16) {
 }
 
 /// Stops the removed nodes if they could disturb the others.
-fn stop_disruptive_nodes(cluster: &mut Cluster, settings: u16) {
+fn stop_disruptive_nodes(cluster: &mut Cluster, settings: u32) {
     let quiet = removed_nodes_are_harmless(settings)
         || (0..60).any(|_| {
             cluster.run(Duration::from_millis(500));
@@ -346,7 +437,7 @@ fn stop_disruptive_nodes(cluster: &mut Cluster, settings: u16) {
 }
 
 /// Makes the first three nodes voters and all others learners. Returns their leader.
-fn change_all_roles(cluster: &mut Cluster, settings: u16) -> NodeId {
+fn change_all_roles(cluster: &mut Cluster, settings: u32) -> NodeId {
     for _ in 0..6 {
         stop_disruptive_nodes(cluster, settings);
         let Some(leader) = cluster.leader() else { continue };

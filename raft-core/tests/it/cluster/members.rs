@@ -1,8 +1,8 @@
 //! Membership changes, leadership transfers, reads, and lost disks.
 
 use raft_core::{
-    ChangeFailed, ChangeOutcome, Configuration, Envelope, Incarnation, Input, Member, Message,
-    Node, NodeId, SnapshotOutcome,
+    ChangeFailed, ChangeOutcome, Configuration, Envelope, HardState, Incarnation, Input, Member,
+    Message, Node, NodeId, SnapshotOutcome,
 };
 
 use crate::cluster::{Cluster, Happened, Server};
@@ -24,7 +24,10 @@ impl Cluster {
     pub(crate) fn change(&mut self, id: NodeId, target: &Configuration) -> bool {
         let server = self.servers.get_mut(&id).unwrap();
         let Some(node) = &mut server.node else { return false };
-        let begun = node.change_membership(target).is_ok();
+        let begun = match self.checks_changes {
+            true => node.change_membership_checked(target).is_ok(),
+            false => node.change_membership(target).is_ok(),
+        };
         if begun {
             assert!(server.change.is_none(), "one change at a time");
             server.change = Some(target.clone());
@@ -88,6 +91,32 @@ impl Cluster {
             false => self.replace_disk(id, disk),
         }
         self.happened.wiped += 1;
+    }
+
+    /// Stops the node, and removes the last entry from its disk. Does nothing unless that entry is applied,
+    /// and the other voters have it and form a quorum.
+    pub(crate) fn damage(&mut self, id: NodeId) {
+        let disk = &self.servers[&id].disk;
+        let last = disk.last();
+        let is_applied = self.checker.applied.get(&last.index).is_some_and(|it| it.0.id == last);
+        let is_in_snapshot = disk.snapshot.as_ref().is_some_and(|it| it.last.index >= last.index);
+        let is_everywhere = |configuration: &Configuration| {
+            let mut voters = configuration.voters().iter().chain(configuration.outgoing());
+            voters.all(|voter| self.servers[&voter.id].disk.holds(last))
+        };
+        let is_repairable =
+            self.can_do_without(id) && self.configurations().iter().all(is_everywhere);
+        if !is_applied || is_in_snapshot || !is_repairable {
+            return;
+        }
+        self.crash(id);
+        let disk = &mut self.servers.get_mut(&id).unwrap().disk;
+        disk.entries.pop();
+        let commit = disk.hard_state.commit.min(disk.last().index);
+        disk.hard_state = HardState { term: disk.hard_state.term.next(), vote: None, commit };
+        let lost = self.lost.entry((id, disk.incarnation)).or_insert(last);
+        *lost = last.max(*lost);
+        self.happened.damaged += 1;
     }
 
     /// Gives a node one of its lost disks back. `at` selects the disk from all lost disks of the
@@ -258,6 +287,9 @@ pub(super) fn check_outcome(server: &mut Server, outcome: &ChangeOutcome, happen
             assert!(configuration.is_voter(*id));
         }
         Err(ChangeFailed::LostLead { .. }) => happened.lost_lead += 1,
+        Err(ChangeFailed::NoMajority { configuration, .. }) => {
+            assert!(node.configuration() == configuration && !configuration.is_joint());
+        }
         Err(other) => panic!("{other}"),
     }
 }

@@ -19,3 +19,5 @@ mod requests;
 #[cfg(feature = "serde")]
 mod serialized;
 mod slow_links;
+mod successors;
+mod wrong_drivers;

@@ -286,7 +286,9 @@ fn absurd_snapshot_never_panics() {
 fn inputs_with_unknown_ids_are_ignored() {
     for state in states() {
         let mut replica = in_state(state);
-        let before = replica.node.status();
+        let mut before = replica.node.status();
+        // No right driver reports this write and this fetch.
+        before.counters.malformed += 2;
         replica.step(Input::Persisted(WriteId(77)));
         replica.step(Input::Disconnected(NodeId(77)));
         let to = NodeId(77);
