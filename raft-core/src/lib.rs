@@ -60,7 +60,8 @@
 //! - At a restart, fill every field of [`Restored`] from the disk. If [`Restored::configurations`] lacks an
 //!   entry, the node counts the votes of former voters. Sync the files first, because a killed process can leave
 //!   data that is not durable yet.
-//! - Start with an empty state machine. The node hands out the snapshot and the later entries again.
+//! - A restarted node hands out the snapshot and the later entries again. So start with an empty state machine,
+//!   or skip the entries that a stored state contains.
 //! - Pass no result of an earlier node's write, fetch or state machine to a restarted node, because the ids
 //!   begin anew. Late messages do no harm if each start has its own [`Options::seed`].
 //! - A node that has lost its disk must join as a new member, with a new id or a new [`Incarnation`]. If the disk
@@ -90,9 +91,10 @@
 //!   written last: your own slow snapshot can end after a later one has arrived from the leader.
 //! - For each [`SendSnapshot`], send the newest snapshot with its label, and report [`Input::SnapshotSent`].
 //!   Report failures too, and give each transfer a time limit, because the peer gets no entries until the
-//!   report. A new request for the same peer replaces the earlier one.
-//! - Keep the log during a transfer: report no [`Input::SnapshotTaken`] until the peer's
-//!   [`PeerStatus::matched`] has reached that snapshot, the transfer has failed, or a time limit has passed.
+//!   report. Report a delivery only after the peer's [`Input::SnapshotReceived`]. A new request for the same
+//!   peer replaces the earlier one, which then needs no report.
+//! - Keep the log during a transfer: delay each [`Input::SnapshotTaken`] until the peer has the entries that
+//!   it would remove ([`PeerStatus::matched`]), the transfer has failed, or a time limit has passed.
 //!   Otherwise a busy leader removes the entries that the peer needs next, and sends snapshots without end.
 //!
 //! ## Time, messages and callers
