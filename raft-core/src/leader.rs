@@ -223,7 +223,8 @@ impl Node {
                 }
             }
             AppendOutcome::Rejected { previous, hint } if hint.index >= previous => {
-                self.counters.malformed += 1;
+                // A peer rejects the first entries of the log if an earlier term has sent them.
+                self.counters.malformed += u64::from(previous > LogIndex::ZERO);
             }
             AppendOutcome::Rejected { previous, hint } => {
                 peer.heard_at = now;

@@ -29,6 +29,8 @@ fn misaddressed_messages_are_counted() {
 fn malformed_messages_are_counted() {
     let mut leader = Replica::leader_of(3);
     leader.receive(2, rejected(3, id(1, 3)));
+    // This is the right answer to a late append of an earlier term.
+    leader.receive(2, rejected(0, id(0, 0)));
     assert_eq!(leader.node.counters().malformed, 1);
     let mut follower = Replica::first_of(3);
     follower.receive_in(1, 2, append(id(0, 0), entries(1, &[1]), 0));

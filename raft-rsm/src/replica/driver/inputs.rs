@@ -214,8 +214,7 @@ impl Driver {
             Completion::Fetched { id, result } => {
                 self.fetches.ended();
                 state.node.step(Input::Fetched { id, result: result? });
-                if state.node.is_stopped() {
-                    let problem = "the log does not hold the entries that were written to it";
+                if let Some(problem) = state.node.stop_reason() {
                     return Err(StopReason::Storage { problem: problem.to_owned() });
                 }
             }
