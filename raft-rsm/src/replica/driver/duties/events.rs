@@ -269,6 +269,12 @@ impl Duties {
         }
     }
 
+    pub(crate) fn machine_worked(&mut self, micros: u32, state: &State) {
+        if self.snapshots.machine_worked(micros, state) {
+            self.request_review();
+        }
+    }
+
     pub(crate) fn responses_computed(&mut self, id: EntryId, checksum: u32) {
         if let Some(recording) = &mut self.recording {
             recording.record(id, checksum);
@@ -307,7 +313,7 @@ impl Duties {
         self.snapshots.taken(meta, image_bytes, state, callers);
     }
 
-    pub(crate) fn snapshot_skipped(&mut self, state: &State, callers: &mut Callers) {
+    pub(crate) fn snapshot_skipped(&mut self, state: &mut State, callers: &mut Callers) {
         self.snapshots.skipped(state, callers);
     }
 

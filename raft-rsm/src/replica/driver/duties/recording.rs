@@ -37,8 +37,6 @@ pub(super) struct Recording {
     /// Its `checksums` are updated only for a save.
     baseline: Baseline,
     confirmations: Confirmations,
-    /// The commit index at the start. The file stays as it is until the node has applied this entry.
-    replays_until: LogIndex,
     /// The end of the log at the start.
     last_at_start: LogIndex,
     /// The commands of this program, until it has shown that it can read the log.
@@ -73,7 +71,6 @@ impl Recording {
                 state.node.id(),
                 check.baseline.checksums.iter().copied(),
             ),
-            replays_until: state.node.commit(),
             last_at_start: state.node.last().index,
             commands: Some(check.commands.clone()),
             latest: None,
@@ -90,6 +87,12 @@ impl Recording {
     /// Returns whether a change that the operator has accepted can explain a difference at `index`.
     pub(super) fn tolerates(&self, index: LogIndex) -> bool {
         self.baseline.accepted.is_some_and(|it| it.agreed_at.is_none_or(|agreed| index <= agreed))
+    }
+
+    /// Returns whether this node has given other responses since its last snapshot than a voter, or than in their
+    /// first run.
+    pub(super) fn has_differed(&self) -> bool {
+        !self.baseline.differing.is_empty()
     }
 
     pub(super) fn publish(&self, status: &mut Status) {
@@ -249,7 +252,7 @@ impl Recording {
     }
 
     fn wants_save(&self, state: &State) -> bool {
-        self.is_unsaved && state.applied >= self.replays_until && !state.is_unchecked()
+        self.is_unsaved && state.applied >= state.replays_until && !state.is_unchecked()
     }
 
     fn save(&mut self, snapshot: LogIndex, state: &mut State) {

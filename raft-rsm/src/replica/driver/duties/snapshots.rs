@@ -1,8 +1,9 @@
 //! Decides when this node takes a snapshot. The applier then takes it (`applier/snapshot.rs`).
 //!
-//! A snapshot begins when a caller has asked for one, or when the log has grown enough
-//! (`snapshots/compaction.rs`). For a machine with a database of its own, `snapshots/database.rs`
-//! chooses between a whole snapshot, a stub, and a save without a snapshot. One snapshot is built at a time.
+//! A snapshot begins when a caller has asked for one, when the log has grown enough (`snapshots/compaction.rs`), or
+//! when a replay would take long (`snapshots/replay_time.rs`). For a machine with a database of its own,
+//! `snapshots/database.rs` chooses between a whole snapshot, a stub, and a save without a snapshot. One
+//! snapshot is built at a time.
 //!
 //! A leader's state can be ahead of its disk. A snapshot or a save then waits until the log on disk
 //! has all applied entries. Otherwise a crash could leave a database that is ahead of the log.
@@ -10,6 +11,7 @@
 mod compaction;
 mod database;
 mod refusal;
+mod replay_time;
 
 use std::time::Duration;
 
@@ -18,6 +20,7 @@ use raft_core::{Entries, EntryId, Input, LogIndex, SnapshotMeta};
 use self::compaction::{Compaction, LogExtent};
 use self::database::{Database, Situation};
 use self::refusal::Refusal;
+use self::replay_time::ReplayTime;
 use super::NEVER;
 use super::disk_space::DiskSpace;
 use super::snapshot_sending::SnapshotSending;
@@ -41,6 +44,17 @@ const SKIP_PAUSE: Duration = Duration::from_secs(1);
 /// All times are on the runtime's clock.
 pub(super) struct Snapshots {
     pub(super) compaction: Compaction,
+    replay_time: ReplayTime,
+    /// Whether `replay_time` can cause a snapshot. A [`crate::Database`] needs none, because it commits often.
+    limits_replay: bool,
+    /// Whether the snapshot in progress only shortens the replay. The log then stays as it is, so no follower needs
+    /// a snapshot because of it.
+    keeps_log: bool,
+    /// The newest snapshot, if it has left the log as it was.
+    uncompacted: Option<Box<SnapshotMeta>>,
+    /// Whether the program may be wrong. A long replay then causes no snapshot, so that the operator has time to
+    /// start the previous program.
+    pub(super) is_state_suspect: bool,
     pub(super) location: StateLocation,
     /// The last entry of the newest snapshot in storage.
     newest: Option<EntryId>,
@@ -67,7 +81,7 @@ pub(super) struct Snapshots {
     /// Set from a refused snapshot until the node has written an image.
     refusal: Option<Box<Refusal>>,
     /// The last entry of the snapshot that the applier must restore, and when the restore was requested.
-    restoring: Option<(EntryId, Duration)>,
+    restoring: Option<Box<(EntryId, Duration)>>,
     /// Whether a snapshot or a save has become due while the state was ahead of the disk, and the disk
     /// has not caught up since.
     waits_for_disk: bool,
@@ -85,6 +99,12 @@ impl Snapshots {
         let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };
         Snapshots {
             compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
+            replay_time: ReplayTime::new(state.node.last().index),
+            limits_replay: stored.location != StateLocation::Folder
+                && ReplayTime::applies(&state.options),
+            keeps_log: false,
+            uncompacted: None,
+            is_state_suspect: false,
             location: stored.location,
             newest: stored.snapshot,
             image_bytes: 0,
@@ -129,9 +149,22 @@ impl Snapshots {
             }
         }
         state.actions.extend(work.map(|work| Action::Queue(Box::new(work))));
-        // This duty needs no timer: its pauses last seconds, and the timer of the storage check causes a
-        // review every second.
-        NEVER
+        // The other pauses need no timer: they last seconds, and `has_plans` causes a review every second.
+        self.replay_due_at().filter(|at| state.now < *at).unwrap_or(NEVER)
+    }
+
+    fn replay_due_at(&self) -> Option<Duration> {
+        self.replay_time.due_at().filter(|_| self.limits_replay)
+    }
+
+    /// Records the machine's work on the entries that follow `State::applied`. Returns whether the duty must run.
+    pub(super) fn machine_worked(&mut self, micros: u32, state: &State) -> bool {
+        let due_at = self.replay_due_at();
+        if !self.replay_time.add(state.applied, micros) {
+            // A snapshot in progress has only waited behind these entries so far.
+            self.building_since = state.now;
+        }
+        due_at != self.replay_due_at()
     }
 
     /// Returns whether a snapshot or a save may be due, or the applier is restoring a snapshot.
@@ -177,11 +210,15 @@ impl Snapshots {
         let now = state.now;
         let log = self.measure_log(state, disk);
         self.is_applied = self.is_applied_in(&log);
+        let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
+        let is_sending = sending.are_running() || sending.live_follower_waits(now);
+        let wants_short_replay = self.replay_due_at().is_some_and(|at| at <= now);
+        let replays_long = wants_short_replay && may_fit && !is_sending && !self.is_state_suspect;
         let node = Situation {
             now,
             active_version: state.in_force.machine,
             image_bytes: self.is_applied.then_some(self.image_bytes),
-            has_grown: self.compaction.is_due(&log),
+            has_grown: self.compaction.is_due(&log) || replays_long,
             is_awaited: self.location != StateLocation::Folder && sending.live_follower_waits(now),
             log_bytes: log.bytes,
             streamed_bytes: sending.streamed_bytes(),
@@ -193,14 +230,13 @@ impl Snapshots {
         };
         // Only another attempt can show that the cause of a refusal is gone. A streamed transfer is such an
         // attempt too.
-        let streams = self.location == StateLocation::Folder
-            && (sending.are_running() || sending.live_follower_waits(now));
+        let streams = self.location == StateLocation::Folder && is_sending;
         let wants_whole = wants_whole || (self.refusal.is_some() && !streams);
-        self.has_plans =
-            wants_whole || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
+        self.has_plans = wants_whole
+            || wants_short_replay
+            || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
         let mut is_due = wants_whole && now >= self.paused_until.max(self.refuses_until());
         let is_requested = callers.wait_for_next_snapshot();
-        let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
         if is_due && !is_requested && !may_fit && now < self.try_at {
             // The snapshot probably does not fit, and an attempt would leave no space for the log.
             warn_of_full_disk(state);
@@ -228,6 +264,8 @@ impl Snapshots {
         };
         self.compaction.building(&log);
         self.building_since = now;
+        self.keeps_log = replays_long && !self.compaction.has_grown(&log) && !is_requested;
+        self.replay_time.covered(state.queued);
         Some(work)
     }
 
@@ -264,14 +302,24 @@ impl Snapshots {
                 database.keep(state.after(took), was_requested);
             }
         }
-        state.node.step(Input::SnapshotTaken(meta));
-        self.compaction.taken(image_bytes);
         self.stored(last, image_bytes);
+        if self.keeps_log {
+            self.uncompacted = Some(Box::new(meta));
+            self.compaction.taken_beside_log(image_bytes);
+        } else {
+            state.node.step(Input::SnapshotTaken(meta));
+            self.compaction.taken(image_bytes);
+        }
+        self.replay_time.pause(took, state.now);
     }
 
     /// Records that no snapshot was taken, because there was nothing new to store.
-    pub(super) fn skipped(&mut self, state: &State, callers: &mut Callers) {
+    pub(super) fn skipped(&mut self, state: &mut State, callers: &mut Callers) {
         self.compaction.skipped();
+        if let Some(meta) = self.uncompacted.take_if(|_| !self.keeps_log) {
+            state.node.step(Input::SnapshotTaken(*meta));
+            self.compaction.taken(self.image_bytes);
+        }
         if let Some(database) = &mut self.database {
             // The applier may have skipped the snapshot because the database is ahead of the entries that are
             // known to be committed. An immediate second attempt would be skipped too, so the node pauses.
@@ -337,6 +385,7 @@ impl Snapshots {
     pub(super) fn stored(&mut self, last: EntryId, image_bytes: u64) {
         if last.index >= self.last().index {
             self.newest = Some(last);
+            self.uncompacted = None;
             if image_bytes > 0 {
                 self.image_bytes = image_bytes;
             }
@@ -352,7 +401,9 @@ impl Snapshots {
 
     /// Records that the applier must restore the snapshot up to `last`.
     pub(super) fn restoring(&mut self, last: EntryId, now: Duration) {
-        self.restoring = Some((last, self.restoring.map_or(now, |(_, since)| since)));
+        let since = self.restoring.as_deref().map_or(now, |(_, since)| *since);
+        self.restoring = Some(Box::new((last, since)));
+        self.replay_time.covered(last.index);
         if let Some(database) = &mut self.database {
             database.saving();
         }
@@ -363,16 +414,17 @@ impl Snapshots {
     pub(super) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &State) {
         self.stored(last, image_bytes);
         self.compaction.restored(image_bytes, state.log_bytes);
-        let Some((wanted, since)) = self.restoring.take() else { return };
+        let Some((wanted, since)) = self.restoring.take().map(|it| *it) else { return };
         if let (Some(database), STUB_BYTES) = (&mut self.database, image_bytes) {
             database.found_stub();
         } else if image_bytes > 0 {
             let node = state.node.id();
             let took = state.now.saturating_sub(since);
             tracing::info!(%node, %last, image_bytes, ?took, "restored the state from a snapshot");
+            self.replay_time.pause(took, state.now);
         }
         // The applier may still have to restore a newer snapshot.
-        self.restoring = (wanted > last).then_some((wanted, state.now));
+        self.restoring = (wanted > last).then(|| Box::new((wanted, state.now)));
     }
 
     pub(super) fn is_restoring(&self) -> bool {
@@ -411,88 +463,4 @@ fn warn_of_full_disk(state: &State) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::replica::driver::fixtures::*;
-
-    #[test]
-    fn snapshot_is_delayed_only_if_the_free_space_is_known() {
-        for (free_bytes, begun) in [(Some(1 << 40), 0), (None, 1), (Some(u64::MAX - 99), 1)] {
-            let mut state = leader();
-            let disk = DiskSpace::new(free_bytes);
-            let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-            snapshots.restored(EntryId::ZERO, 1 << 30, &state);
-            state.applied = state.node.last().index;
-            state.log_bytes = 3 << 29;
-            snapshots.run(&mut state, &mut Callers::default(), &disk, &SnapshotSending::new(0));
-            assert_eq!(state.actions.len(), begun);
-        }
-    }
-
-    #[test]
-    fn refused_snapshot_is_tried_less_and_less_often() {
-        let mut state = leader();
-        let mut callers = Callers::default();
-        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let disk = DiskSpace::new(None);
-        let unfit =
-            UnfitState { state_type: "State", problem: crate::codec::check::Unfit::NoThread };
-        state.applied = state.node.last().index;
-        state.log_bytes = 1 << 40;
-        let mut attempts = Vec::new();
-        for second in 0..12_000 {
-            snapshots.run(&mut state, &mut callers, &disk, &SnapshotSending::new(0));
-            if state.actions.pop().is_some() {
-                attempts.push(second);
-                snapshots.refused(&unfit, &disk, &state, &mut callers);
-            }
-            state.now += SECOND;
-        }
-        assert_eq!(attempts[..5], [0, 1, 3, 7, 15]);
-        assert_eq!(attempts[12..], [4095, 7695, 11_295]);
-    }
-
-    #[test]
-    fn caller_during_a_snapshot_waits_for_the_next_one() {
-        let mut state = leader();
-        let mut callers = Callers::default();
-        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let disk = DiskSpace::new(None);
-        let sending = SnapshotSending::new(0);
-        let (first, mut first_receipt) = caller();
-        let (second, mut second_receipt) = caller();
-        for caller in [first, second] {
-            callers.add_snapshot(caller, &state);
-            snapshots.run(&mut state, &mut callers, &disk, &sending);
-            assert_eq!(state.actions.len(), 1);
-        }
-        snapshots.does_not_fit(9, &state, &mut callers);
-        assert_eq!(
-            (first_receipt.error(), second_receipt.result()),
-            (Some(SnapshotError::DiskFull), None)
-        );
-        snapshots.run(&mut state, &mut callers, &disk, &sending);
-        assert_eq!(state.actions.len(), 2);
-        snapshots.skipped(&state, &mut callers);
-        assert_eq!(second_receipt.error(), Some(SnapshotError::NothingApplied));
-    }
-
-    #[test]
-    fn snapshot_fails_if_the_state_is_ahead_of_a_full_disk() {
-        let mut state = leader();
-        let mut callers = Callers::default();
-        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
-        let mut disk = DiskSpace::new(Some(0));
-        let sending = SnapshotSending::new(0);
-        let (caller, mut receipt) = caller();
-        state.queued = state.queued.next();
-        state.writing_since = Some(state.now);
-        callers.add_snapshot(caller, &state);
-        disk.run(&mut state);
-        snapshots.run(&mut state, &mut callers, &disk, &sending);
-        assert_eq!(receipt.result(), None);
-        state.now += state.election_timeout() * 2;
-        snapshots.run(&mut state, &mut callers, &disk, &sending);
-        assert_eq!(receipt.error(), Some(SnapshotError::DiskFull));
-    }
-}
+mod tests;
