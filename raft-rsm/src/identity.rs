@@ -10,6 +10,8 @@ use std::str::FromStr;
 pub use raft_core::Incarnation;
 use raft_core::{Configuration, Member, NodeId};
 use serde::{Deserialize, Serialize};
+use tracing::Span;
+use tracing::subscriber::NoSubscriber;
 
 pub(crate) use self::group::GroupMap;
 pub use self::group::{GroupId, GroupLabel};
@@ -37,8 +39,15 @@ pub struct Identity {
 
 /// Returns the `tracing` span that adds the node's id to its log lines. The span has the level `ERROR`, so
 /// that it is enabled whichever level the user has chosen.
-pub(crate) fn node_span(id: NodeId) -> tracing::Span {
-    tracing::error_span!(parent: None, "node", id = id.0)
+pub(crate) fn node_span(id: NodeId) -> Span {
+    span_if_subscribed(|| tracing::error_span!(parent: None, "node", id = id.0))
+}
+
+/// Creates a span only if `tracing` has a subscriber. Without one, its feature `log` turns each new span into
+/// a log line at the span's level, so a healthy node would log errors.
+pub(crate) fn span_if_subscribed(create: impl FnOnce() -> Span) -> Span {
+    let has_subscriber = tracing::dispatcher::get_default(|it| !it.is::<NoSubscriber>());
+    if has_subscriber { create() } else { Span::none() }
 }
 
 impl ClusterId {

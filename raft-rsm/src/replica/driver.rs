@@ -183,6 +183,8 @@ pub(crate) struct Driver {
     published_leadership: Option<u64>,
     /// Whether the last call of [`Intake::set_pending`] has reported any requests.
     had_pending: bool,
+    /// Whether a test has stopped the node on purpose.
+    is_aborted: bool,
     /// The earliest time of the next [`Driver::shrink`].
     shrink_at: Duration,
 }
@@ -255,6 +257,7 @@ impl Driver {
             published_role: None,
             published_leadership: None,
             had_pending: false,
+            is_aborted: false,
             shrink_at: Duration::ZERO,
         })
     }
@@ -275,6 +278,8 @@ impl Driver {
         let node = self.state.node.id();
         if reason == StopReason::Shutdown {
             tracing::info!(%node, "shut down");
+        } else if self.is_aborted {
+            tracing::info!(%node, "stopped by the test");
         } else {
             tracing::error!(%node, %reason, "stopped");
         }

@@ -52,6 +52,8 @@ pub(crate) enum Completion {
     Claimed(Vec<NodeId>, oneshot::Sender<Vec<NodeId>>),
     /// The node must stop.
     Stop(StopReason),
+    /// A test stops the node as a crash would. The node reports [`StopReason::Dropped`], but logs no error.
+    Abort,
 }
 
 /// The inputs that the driver takes in one round.

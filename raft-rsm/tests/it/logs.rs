@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use raft_rsm::raft_core::{Incarnation, Member, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::testing::{Counter, TestCluster};
 use raft_rsm::{MembershipChange, Options};
+use test_support::Ran;
 
 use crate::cluster::{Cluster, Command};
 
@@ -112,4 +114,24 @@ fn leader_logs_why_it_gives_up_leadership() {
     wait_for_line(&cluster, &["a write to the disk takes longer", "transferring leadership"]);
     cluster.network.isolate(cluster.leader_of(&cluster.others(leader)));
     wait_for_line(&cluster, &["no majority has answered", "stepping down"]);
+}
+
+/// Runs in a process of its own, because other tests log errors. `.ci/guest` checks the same through `log`.
+#[test]
+fn healthy_test_cluster_logs_no_error() {
+    const IS_CHILD: &str = "RAFT_TEST_IS_CHILD";
+    if std::env::var_os(IS_CHILD).is_none() {
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        let output =
+            Ran::of(child.arg("healthy_test_cluster_logs_no_error").env(IS_CHILD, "1")).ok().stdout;
+        let output = String::from_utf8_lossy(&output);
+        return assert!(output.contains("ok. 1 passed"), "{output}");
+    }
+    record_logs();
+    let mut cluster = TestCluster::start(3, Counter::default);
+    cluster.wait_for("the shutdown", cluster.node(NodeId(1)).shutdown());
+    cluster.stop(NodeId(2));
+    drop(cluster);
+    assert!(!has_line(&["ERROR"]), "{LOG:#?}");
+    assert_eq!(count_lines(&["node{id=", "stopped by the test"]), 2);
 }

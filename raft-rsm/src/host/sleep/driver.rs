@@ -43,6 +43,7 @@ use self::returns::Returns;
 use self::turn::Turn;
 use crate::Options;
 use crate::host::sleep::link::{Delivered, HostInputs, HostLink, Published};
+use crate::identity::span_if_subscribed;
 use crate::replica::driver::state::State;
 use crate::replica::driver::{DutyTimers, Hosting, Round, RoundSummary, Settings, SnapshotLimits};
 use crate::replica::intake::{Batch, Completion, Intake};
@@ -117,7 +118,8 @@ impl Hosting for OnHost {
     }
 
     fn span(&self, host: NodeId) -> tracing::Span {
-        tracing::error_span!(parent: None, "group", id = self.link.group.0, node = host.0)
+        let id = self.link.group.0;
+        span_if_subscribed(|| tracing::error_span!(parent: None, "group", id, node = host.0))
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {

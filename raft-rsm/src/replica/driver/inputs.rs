@@ -248,6 +248,10 @@ impl Driver {
                 self.duties.shut_down(&mut self.state, &self.callers)?;
             }
             Completion::Stop(reason) => return Err(reason),
+            Completion::Abort => {
+                self.is_aborted = true;
+                return Err(StopReason::Dropped);
+            }
         }
         Ok(())
     }

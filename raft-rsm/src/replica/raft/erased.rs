@@ -70,7 +70,7 @@ impl Raft<()> {
 
     /// Begins to stop the replica without transferring its leadership.
     pub(crate) fn abort(&self) {
-        self.handle.intake.complete(Completion::Stop(StopReason::Dropped));
+        self.handle.intake.complete(Completion::Abort);
     }
 }
 

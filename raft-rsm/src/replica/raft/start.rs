@@ -131,6 +131,8 @@ impl Starting {
                 for completion in batch.completions.drain(..) {
                     if let Completion::Stop(reason) = completion {
                         return reason;
+                    } else if let Completion::Abort = completion {
+                        return StopReason::Dropped;
                     }
                 }
             }
