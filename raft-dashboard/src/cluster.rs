@@ -34,17 +34,21 @@ impl Page {
     /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn of_cluster<M: StateMachine>(raft: &Raft<M>, client: Client<M>) -> Page {
-        Page::of_any_cluster(raft.erased(), client.erased())
+        Page::of_any_cluster(raft.erased(), client.erased(), M::service_name())
     }
 
-    fn of_any_cluster(raft: Raft<()>, client: Client<()>) -> Page {
+    pub(crate) fn of_any_cluster(
+        raft: Raft<()>,
+        client: Client<()>,
+        service: Option<&'static str>,
+    ) -> Page {
         let page = Page::new(include_str!("cluster.html"));
-        tokio::spawn(sample(raft, Peers::new(client), page.clone()));
+        tokio::spawn(sample(raft, Peers::new(client), page.clone(), service));
         page
     }
 }
 
-async fn sample(raft: Raft<()>, mut peers: Peers, page: Page) {
+async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'static str>) {
     let mut ticks = tokio::time::interval(Page::SAMPLE_EACH);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.reset();
@@ -63,7 +67,10 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page) {
             let answers = peers.ask(own).await;
             let mut evidence = Evidence::new(&answers, SystemTime::now());
             evidence.earlier = (readings.len() == READINGS_MAX).then(|| &readings[0].status);
-            state_json(own, evidence, leader_since.elapsed().as_secs())
+            let mut state = state_json(own, evidence, leader_since.elapsed().as_secs());
+            state["service"] = json!(service);
+            state["cluster"] = json!(raft.cluster_id().map(|id| id.to_string()));
+            state
         } else {
             peers.forget();
             Value::Null

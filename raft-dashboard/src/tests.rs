@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
 use crate::testing::leader;
-use crate::{Raft, Router, host_router, router};
+use crate::{Page, Raft, Router, host_router, router};
 
 /// Mounts the router at `path` of a service with its own state, and opens the page for `test`.
 fn with_page(path: &str, test: impl FnOnce(&Browser, &Raft<Counter>)) {
@@ -33,6 +33,22 @@ fn page_works_below_nested_path() {
     for path in ["/admin/raft", "/raft/"] {
         with_page(path, |browser, _| browser.shows("#leader", "Node 1"));
     }
+}
+
+#[test]
+fn page_names_its_service_and_its_cluster() {
+    let Some(browser) = Browser::start() else { return };
+    let (raft, cluster, _dir) = leader();
+    let runtime = Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    let client = connect::<Counter>(&cluster).erased();
+    let app: Router = Page::of_any_cluster(raft.erased(), client, Some("<b>stock")).router();
+    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    runtime.spawn(axum::serve(listener, app).into_future());
+    browser.open(&url);
+    browser.shows("h1", &format!("<b>stock cluster {}", raft.cluster_id().unwrap()));
+    block_on(raft.shutdown());
 }
 
 #[test]
@@ -80,6 +96,10 @@ fn router_of_a_host_serves_page_metrics_and_groups() {
             write!(socket, "GET /raft{path} HTTP/1.0\r\n\r\n").unwrap();
             std::io::read_to_string(socket).unwrap().contains(text).then_some(())
         });
+    }
+    if let Some(browser) = Browser::start() {
+        browser.open(&format!("http://{address}/raft"));
+        browser.shows("h1", "Raft hosts of cluster 0000000000000001");
     }
     block_on(host.shutdown());
 }
