@@ -22,6 +22,7 @@ use rusqlite::{Connection, Error, params_from_iter};
 
 use crate::guard::Guard;
 use crate::lock;
+use crate::parameter::parameter_of;
 use crate::tokens::{Token, calls};
 
 const CLOCK: &str =
@@ -291,6 +292,7 @@ impl Originals {
             }
         });
         let sql = format!("SELECT \"{name}\"({})", Vec::from_iter(places).join(","));
-        connection.prepare_cached(&sql)?.query_one(params_from_iter(values), |row| row.get(0))
+        let parameters = params_from_iter(values.map(parameter_of));
+        connection.prepare_cached(&sql)?.query_one(parameters, |row| row.get(0))
     }
 }

@@ -67,6 +67,7 @@
 // | `pages.rs`, `checksums.rs`, `damage.rs` | checks the pages against their checksums, and stores these |
 // | `wal.rs`, `raw.rs` | reads SQLite's files directly |
 // | `shrink.rs` | copies a database without its free pages |
+// | `parameter.rs` | binds a value in each accepted version of rusqlite |
 // | `upkeep.rs` | the thread that scans the pages, and closes idle databases |
 // | `plain.rs` | imports and exports a plain SQLite file |
 // | `plain_version.rs`, `outline.rs` | finds the version of such a file |
@@ -90,6 +91,7 @@ mod migrations;
 mod mistakes;
 mod outline;
 mod pages;
+mod parameter;
 mod plain;
 mod plain_time;
 mod plain_version;

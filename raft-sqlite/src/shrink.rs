@@ -12,6 +12,7 @@ use std::path::Path;
 use rusqlite::{Connection, params, params_from_iter};
 
 use crate::SqlError;
+use crate::parameter::parameter_of;
 
 pub(crate) const PRAGMA: &str = "incremental_vacuum";
 
@@ -43,7 +44,8 @@ fn keep_sequences(source: &Connection, copy: &Connection) -> rusqlite::Result<()
     let mut select = source.prepare("SELECT rowid, name, seq FROM main.sqlite_sequence")?;
     let mut rows = select.raw_query();
     while let Some(row) = rows.next()? {
-        insert.execute(params_from_iter([row.get_ref(0)?, row.get_ref(1)?, row.get_ref(2)?]))?;
+        let values = [row.get_ref(0)?, row.get_ref(1)?, row.get_ref(2)?];
+        insert.execute(params_from_iter(values.map(parameter_of)))?;
     }
     Ok(())
 }

@@ -79,7 +79,19 @@ fn start_with(site: &mut Site, id: u64, program: &Path) {
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
 fn upgrade_and_return_keep_the_databases_equal() {
-    for (release, archive) in RELEASES {
+    exchange_programs(&RELEASES);
+}
+
+#[test]
+#[ignore = "it needs a program that .ci/guest builds"]
+fn mixed_versions_of_rusqlite_keep_the_databases_equal() {
+    let [.., (_, archive)] = RELEASES;
+    exchange_programs(&[("lowest-rusqlite", archive)]);
+}
+
+/// Moves a cluster from each of these programs to the current one, back, and forth again, one node at a time.
+fn exchange_programs(programs: &[(&str, &[u8])]) {
+    for &(release, archive) in programs {
         // A node that is down for this many commands needs a snapshot.
         const ORDERS: u64 = 2_000;
         let old = released::program("inventory", release);

@@ -18,6 +18,7 @@ use rusqlite::{Connection, Row, Statement};
 use super::insert::Insert;
 use super::{invalid, read_array};
 use crate::error::to_io;
+use crate::parameter::parameter_of;
 use crate::quoted;
 
 pub(super) const FORMAT: u8 = 1;
@@ -208,7 +209,7 @@ fn bind_row(
             [4] => ValueRef::Blob(read_bytes(image, buffer)?),
             [tag] => return Err(invalid(&format!("a value has the unknown type {tag}"))),
         };
-        insert.raw_bind_parameter(parameter, value).map_err(to_io)?;
+        insert.raw_bind_parameter(parameter, parameter_of(value)).map_err(to_io)?;
     }
     Ok(())
 }
