@@ -414,6 +414,13 @@ mod tests {
     }
 
     #[test]
+    fn wrong_length_of_a_map_reserves_no_memory() {
+        let input = postcard::to_stdvec(&usize::MAX).unwrap();
+        let budget = Budget::for_request(input.len());
+        assert!(decode_limited::<imbl::OrdMap<u8, u8>>(1, &input, &budget).is_err());
+    }
+
+    #[test]
     fn short_maps_count_with_their_first_allocation() {
         type Maps = Vec<BTreeMap<String, String>>;
         let maps =

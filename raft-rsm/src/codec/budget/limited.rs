@@ -19,6 +19,10 @@ const MAP_ITEMS_MIN: u8 = 11;
 /// for the whole input again.
 const HINTS_DEPTH_MAX: usize = 8;
 
+/// A longer map gets no `size_hint`. postcard does not compare a map's length with that of the input, and the
+/// maps of `imbl` reserve memory for any hint, so a wrong length would abort the process.
+const MAP_HINT_MAX: usize = 65_536;
+
 /// Wraps a deserializer, a visitor, a seed or an accessor, and enforces a budget on it.
 pub(super) struct Limited<'b, T> {
     pub(super) inner: T,
@@ -284,7 +288,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<'_, A> {
     }
 
     fn size_hint(&self) -> Option<usize> {
-        self.hint(self.inner.size_hint())
+        self.hint(self.inner.size_hint()).filter(|len| *len <= MAP_HINT_MAX)
     }
 }
 
