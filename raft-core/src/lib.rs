@@ -56,7 +56,7 @@
 //! ## Starts
 //!
 //! - Give all founders of a cluster the same configuration in [`Restored::first_start`], and store it as the
-//!   start of the log. A node that joins later starts with an empty configuration.
+//!   start of the log. A node that joins later starts with `Configuration::default()`.
 //! - At a restart, fill every field of [`Restored`] from the disk. If [`Restored::configurations`] lacks an
 //!   entry, the node counts the votes of former voters. Sync the files first, because a killed process can leave
 //!   data that is not durable yet.
@@ -74,7 +74,7 @@
 //!   index. The state can be ahead of the effects, because you may have loaded a newer snapshot than the one
 //!   that [`Effects::restore`] names.
 //! - After each batch, report [`Input::Applied`] with the index of its last entry, even if you have skipped the
-//!   entries or they contain no command. Otherwise the node soon hands out no more entries.
+//!   entries or they contain no command. Otherwise the node soon hands out no more entries. A restore needs no report.
 //! - Answer a read only when the state contains the entry at [`Read::index`], or at the index from
 //!   [`Node::read_by_lease`].
 //!
@@ -86,7 +86,7 @@
 //! - After [`Node::set_early_apply`], store no state that contains entries after [`Node::durable`].
 //! - Store a snapshot atomically with its label. Report [`Input::SnapshotTaken`] or [`Input::SnapshotReceived`]
 //!   only when it, or a newer one, is durable. Leave the log and the state machine alone until an effect asks
-//!   for a change.
+//!   for a change. Report a snapshot in any role and whatever its sender's term, even if it is outdated.
 //! - Always keep the *newest* snapshot, which is the one with the highest index. It need not be the one that was
 //!   written last: your own slow snapshot can end after a later one has arrived from the leader.
 //! - For each [`SendSnapshot`], send the newest snapshot with its label, and report [`Input::SnapshotSent`].
@@ -96,6 +96,7 @@
 //! - Keep the log during a transfer: delay each [`Input::SnapshotTaken`] until the peer has the entries that
 //!   it would remove ([`PeerStatus::matched`]), the transfer has failed, or a time limit has passed.
 //!   Otherwise a busy leader removes the entries that the peer needs next, and sends snapshots without end.
+//!   You may store and send a new snapshot meanwhile, because only its report must wait.
 //!
 //! ## Time, messages and callers
 //!
@@ -103,7 +104,7 @@
 //!   because the node returns each of them only once.
 //! - Pass times from a clock that never goes back and keeps running while the process is paused: see
 //!   [`Input::Tick`]. Pass a tick between the arrival of a read and [`Node::read_by_lease`]. Otherwise the read
-//!   can be stale.
+//!   can be stale. The clock may begin anew for each new [`Node`].
 //! - Messages may be lost, repeated or reordered. But deliver them unchanged, and only within one cluster,
 //!   because the node cannot recognize a forged message or one of another cluster.
 //! - Carry messages from and to nodes outside [`Node::configuration`] too. A node that joins or lags might not
@@ -114,7 +115,8 @@
 //!
 //! ## Signs of a wrong driver
 //!
-//! Check [`Node::is_stopped`] after each answer to a fetch, and watch the [`Counters`] in your tests. The node
+//! Check [`Node::is_stopped`] after each answer to a fetch. In your tests, assert that the two [`Counters`] of
+//! the following table stay at zero. Others, such as `acknowledged_unsent`, also grow with late messages. The node
 //! can see only the following mistakes, and some of them only after they have done harm.
 //!
 //! | mistake | the node | counter |
