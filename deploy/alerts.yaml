@@ -183,7 +183,7 @@ groups:
 
       # These reasons occur briefly in a healthy cluster too.
       - alert: RaftRefusesWork
-        expr: increase(raft_refused_total{reason=~"requests|packets.*|misaddressed|appends_dropped"}[5m]) > 0
+        expr: increase(raft_refused_total{reason=~"requests|packets.*|misaddressed|appends_dropped|acknowledged_unsent"}[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -191,7 +191,7 @@ groups:
           manual: docs/metrics.md#raft_rsmrefused
 
       - alert: RaftRefusesFaultyMessages
-        expr: increase(raft_refused_total{reason!~"requests|packets.*|misaddressed|appends_dropped"}[5m]) > 0
+        expr: increase(raft_refused_total{reason!~"requests|packets.*|misaddressed|appends_dropped|acknowledged_unsent"}[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: The node has refused a message or a snapshot ({{ $labels.reason }}).

@@ -19,7 +19,7 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// The number of applied entries between two snapshots. A real service would wait for thousands.
 const SNAPSHOT_ENTRIES: u64 = 3;
-/// The time in which a peer must have installed a snapshot.
+/// The time in which a peer must have installed a snapshot and caught up.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(2);
 /// The time after which a caller stops waiting.
 const WAIT_MAX: Duration = Duration::from_secs(3);
@@ -232,7 +232,7 @@ struct PendingRead {
     deadline: Duration,
 }
 
-/// A snapshot that a peer has not installed yet.
+/// A snapshot whose receiver has not caught up yet.
 struct Transfer {
     last: EntryId,
     deadline: Duration,
@@ -383,12 +383,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Ends each transfer whose peer has installed the snapshot or is no longer a follower, or whose time is up.
+    /// Ends each transfer whose peer has all applied entries or is no longer a follower, or whose time is up.
     fn end_transfers(&mut self) {
         self.transfers.retain(|to, transfer| {
             let peers = self.node.status().peers;
             let lags =
-                peers.iter().any(|peer| peer.id == *to && peer.matched < transfer.last.index);
+                peers.iter().any(|peer| peer.id == *to && peer.matched < self.machine.index());
             let goes_on = lags && self.now < transfer.deadline;
             if !goes_on && !transfer.is_delivered {
                 self.node.step(Input::SnapshotSent { to: *to, outcome: SnapshotOutcome::Failed });
