@@ -219,8 +219,7 @@ impl Driver {
             Completion::Fetched { id, result } => {
                 self.fetches.ended();
                 state.node.step(Input::Fetched { id, result: result? });
-                if state.node.is_stopped() {
-                    let problem = "the log does not hold the entries that were written to it";
+                if let Some(problem) = state.node.stop_reason() {
                     return Err(StopReason::Storage { problem: problem.to_owned() });
                 }
             }
@@ -248,6 +247,10 @@ impl Driver {
                 self.duties.shut_down(&mut self.state, &self.callers)?;
             }
             Completion::Stop(reason) => return Err(reason),
+            Completion::Abort => {
+                self.is_aborted = true;
+                return Err(StopReason::Dropped);
+            }
         }
         Ok(())
     }
