@@ -41,6 +41,7 @@ async fn main() -> Outcome {
     env_logger::init();
     // Without this line of `docs/tls.md`, the next one panics.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    #[allow(deprecated, reason = "existing applications call it")]
     let _ = rustls::ClientConfig::builder();
     // This links sqlx, but needs no server.
     "postgres://localhost/guest".parse::<sqlx::postgres::PgConnectOptions>()?;
