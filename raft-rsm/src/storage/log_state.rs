@@ -130,6 +130,26 @@ impl LogState {
         Restored { incarnation, hard_state, start, terms, configurations, snapshot }
     }
 
+    /// Returns the result that [`LogState::apply`] would have. The usual write needs no copy of the state.
+    pub(super) fn check(&self, write: &Write) -> Result<(), String> {
+        if self.is_continued_by(write) { Ok(()) } else { self.clone().apply(write) }
+    }
+
+    /// Returns whether `write` is valid, removes nothing, and appends only entries of the log's last term.
+    fn is_continued_by(&self, write: &Write) -> bool {
+        let Write { id: _, reset: None, compact: None, entries, hard_state } = write else {
+            return false;
+        };
+        let mut last = self.terms.last();
+        for entry in entries {
+            if entry.id.term != last.term || Some(entry.id.index.0) != last.index.0.checked_add(1) {
+                return false;
+            }
+            last.index = entry.id.index;
+        }
+        hard_state.is_none_or(|it| it.commit <= last.index)
+    }
+
     /// Applies a whole write.
     ///
     /// # Errors
@@ -222,5 +242,32 @@ impl LogState {
         }
         self.hard_state = hard_state;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Entry, WriteId};
+
+    use super::*;
+
+    fn write(ids: [(u64, u64); 2], commit: u64) -> Write {
+        let entry = |(term, index)| Entry::command(EntryId::new(Term(term), LogIndex(index)), "");
+        let entries = ids.into_iter().map(entry).collect();
+        let hard_state = Some(HardState { commit: LogIndex(commit), ..HardState::default() });
+        Write { id: WriteId(1), reset: None, compact: None, entries, hard_state }
+    }
+
+    #[test]
+    fn check_of_a_write_agrees_with_applying_it() {
+        let mut state = LogState::first_start(Configuration::default());
+        state.apply(&write([(1, 1), (2, 2)], 0)).unwrap();
+        assert!(state.is_continued_by(&write([(2, 3), (2, 4)], 4)));
+        let ids = || (1..=3).flat_map(|term| (0..=5).map(move |index| (term, index)));
+        for pair in ids().flat_map(|first| ids().map(move |second| [first, second])) {
+            for write in (0..=5).map(|commit| write(pair, commit)) {
+                assert_eq!(state.check(&write), state.clone().apply(&write), "{write:?}");
+            }
+        }
     }
 }

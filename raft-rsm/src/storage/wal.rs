@@ -287,17 +287,20 @@ impl Wal {
     }
 
     fn append_and_sync(&self, writer: &mut Writer, write: &Write) -> Result<Synced, AppendError> {
-        let mut state = writer.state.clone();
-        state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
+        let inconsistent = |problem| StorageError::Inconsistent { problem };
+        let vote = |state: &LogState| (state.hard_state.term, state.hard_state.vote);
+        let vote_before = vote(&writer.state);
+        let last_before = writer.state.terms.last().index;
+        // The state changes only after the append, which is repeated if the disk is full.
+        writer.state.check(write).map_err(inconsistent)?;
         self.roll_if_due(writer)?;
         let bytes = writer.append(write, &self.env.options)?;
-        let before = std::mem::replace(&mut writer.state, state);
+        writer.state.apply(write).map_err(inconsistent)?;
         let offset = writer.last.end;
         self.env.log_traffic.add(bytes);
         writer.sync(bytes)?;
-        self.publish(writer, write, before.terms.last().index, offset, bytes);
-        let vote = |state: &LogState| (state.hard_state.term, state.hard_state.vote);
-        Ok(Synced { changes_vote: vote(&writer.state) != vote(&before) })
+        self.publish(writer, write, last_before, offset, bytes);
+        Ok(Synced { changes_vote: vote(&writer.state) != vote_before })
     }
 
     fn begin_spare_if_due(&self, writer: &Writer) {

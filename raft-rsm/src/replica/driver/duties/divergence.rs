@@ -127,8 +127,13 @@ impl DivergenceCheck {
     }
 
     pub(super) fn publish(&self, status: &mut Status) {
-        status.diverged = self.comparison.found();
         status.outvoted.clear();
+        // Each round gets here, so the usual case skips the searches below.
+        if self.outvoted.is_none() && self.comparison.all_agree() {
+            status.diverged = None;
+            return;
+        }
+        status.diverged = self.comparison.found();
         let peers = self.outvoted_peers().map(|(peer, _)| peer);
         for id in peers.chain(self.outvoted.map(|_| status.id)) {
             status.outvoted.insert(status.outvoted.partition_point(|other| *other < id), id);

@@ -79,6 +79,10 @@ impl Comparison {
         Some(Divergence { peer: *peer, index: *index })
     }
 
+    pub(super) fn all_agree(&self) -> bool {
+        self.differing.is_empty() && self.outvoted.is_empty()
+    }
+
     /// Returns the outvoted members, each with the checksum of the majority.
     pub(super) fn outvoted(&self) -> impl Iterator<Item = (NodeId, ChecksumPoint)> {
         self.outvoted.iter().map(|(peer, (majority, _))| (*peer, *majority))
