@@ -12,6 +12,7 @@
 //! | `http` | the same processes with clients that use HTTP |
 //! | `threads_node` | a server with the same store on plain threads, optionally with a slow disk |
 //! | `checked_map` | a store that reads its snapshots back |
+//! | `manual` | a store that is written and started as the manual teaches |
 //! | `sql` | inserts into SQLite, in three processes of `raft-sqlite` or of hiqlite |
 //! | `hosts` | many groups in three processes |
 //! | `raft_engine` | the same with raft-rs and raft-engine |
@@ -33,6 +34,7 @@ mod http;
 mod kv;
 mod layers;
 mod load;
+mod manual;
 mod network;
 mod overload;
 #[cfg(feature = "peers")]

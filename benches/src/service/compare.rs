@@ -24,7 +24,7 @@ use super::bare_log::BareNode;
 use super::checked_map::CheckedMap;
 use super::hosts::HostNode;
 use super::threads_node::ThreadsNode;
-use super::{kv, process, sql, system_calls};
+use super::{kv, manual, process, sql, system_calls};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -102,10 +102,11 @@ pub fn compare() -> Result<ExitCode> {
     // `compare` starts itself with these subcommands: for each measurement, and as a server.
     match std::env::args_os().nth(1).unwrap_or_default().to_str() {
         Some("measure") => measure_once(&Measurement::parse_from(rest))?,
-        Some("node") => return Ok(Service::new(Node::new(Store::default())).run()),
+        Some("node" | "certs") => return Ok(Service::new(Node::new(Store::default())).run()),
         Some("checked-map") => {
             return Ok(Service::new(Node::new(CheckedMap::default())).run_with(rest));
         }
+        Some("manual") => return Ok(Service::new(Node::new(manual::Map::default())).run_with(rest)),
         Some("sql") => return Ok(sql::service().run_with(rest)),
         Some("threads-node") => ThreadsNode::parse_from(rest).run()?,
         Some("host-node") => HostNode::parse_from(rest).run()?,

@@ -22,7 +22,7 @@ use super::network::node_of;
 use super::process::{Servers, connect};
 
 pub(super) struct OverHttp {
-    kv: Kv,
+    pub(super) kv: Kv,
     leader_address: String,
     tls: Option<TlsConnector>,
 }
@@ -74,11 +74,11 @@ impl Database for OverHttp {
 
 impl Connection for Arc<Mutex<Http>> {
     async fn put(self, key: String, value: Bytes) -> Result<()> {
-        self.lock().await.call("PUT", &key, &value).await.map(drop)
+        self.lock().await.call("PUT /v1/kv/", &key, &value).await.map(drop)
     }
 
     async fn get(self, key: String) -> Result<Bytes> {
-        self.lock().await.call("GET", &key, &[]).await
+        self.lock().await.call("GET /v1/kv/", &key, &[]).await
     }
 }
 
@@ -94,10 +94,11 @@ pub(super) struct Http {
 }
 
 impl Http {
-    async fn call(&mut self, method: &str, key: &str, body: &[u8]) -> Result<Bytes> {
+    /// `route` is the method, a space, and the path up to the key.
+    pub(super) async fn call(&mut self, route: &str, key: &str, body: &[u8]) -> Result<Bytes> {
         let Http { stream, host, sent, received } = self;
         sent.clear();
-        write!(sent, "{method} /v1/kv/{key} HTTP/1.1\r\nhost: {host}\r\n")?;
+        write!(sent, "{route}{key} HTTP/1.1\r\nhost: {host}\r\n")?;
         if !body.is_empty() {
             write!(sent, "content-length: {}\r\n", body.len())?;
         }

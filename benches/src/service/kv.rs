@@ -55,6 +55,7 @@ pub(super) enum Server {
     /// Plain threads instead of `raft-service`.
     Threads,
     CheckedMap,
+    Manual,
 }
 
 impl Server {
@@ -64,6 +65,7 @@ impl Server {
             Server::Automatic => &["node", "--auto"],
             Server::Threads => &["threads-node"],
             Server::CheckedMap => &["checked-map", "node", "--init"],
+            Server::Manual => &["manual", "node", "--auto"],
         }
     }
 }

@@ -78,6 +78,11 @@ pub(super) enum Contestant {
     ThisHttps,
     /// kv-example with its native client over TLS, in `durable`
     ThisTls,
+    /// A map as the manual teaches it, with TLS, an HTTP port and native clients, in `durable` and
+    /// `lone-put`
+    ThisManual,
+    /// The same with clients that send JSON over HTTPS
+    ThisManualHttps,
     /// A map on raft-service that reads its snapshots back, in `checked-snapshots`
     ThisMap,
     /// The same map with a log that is never compacted
@@ -124,6 +129,11 @@ impl Contestant {
         matches!(self, This | ThisInline | ThisHttp | ThisService | ThisSqlite | ThisThreads)
             || matches!(self, Contestant::ThisHost | Contestant::ThisHostBlocking)
             || matches!(self, Contestant::ThisTls | Contestant::ThisHttps | Contestant::ThisMap)
+            || self.follows_manual()
+    }
+
+    pub(super) fn follows_manual(self) -> bool {
+        matches!(self, Contestant::ThisManual | Contestant::ThisManualHttps)
     }
 
     pub(super) fn runs_kv_example(self) -> bool {
@@ -196,8 +206,19 @@ impl Scenario {
             Self::Runtime => &[This, Openraft09, ThisInline, RaftRs, Omnipaxos, Openraft010],
             Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
             Self::ElectionClosed => &[This],
-            Self::Durable => &[This, ThisService, Etcd, ThisHttp, ThisHttps, ThisTls, ThisThreads],
-            Self::LonePut | Self::SystemCalls | Self::LargeValues => &[This, BareLog, Etcd],
+            Self::Durable => &[
+                This,
+                ThisService,
+                ThisManual,
+                ThisManualHttps,
+                Etcd,
+                ThisHttp,
+                ThisHttps,
+                ThisTls,
+                ThisThreads,
+            ],
+            Self::LonePut => &[This, ThisManual, ThisManualHttps, BareLog, Etcd],
+            Self::SystemCalls | Self::LargeValues => &[This, BareLog, Etcd],
             Self::Snapshots => &[This, NoSnapshots],
             Self::CheckedSnapshots => &[ThisMap, MapWithoutSnapshots],
             Self::CatchUp | Self::FarCatchUp => &[This, Etcd],

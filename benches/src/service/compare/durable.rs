@@ -18,7 +18,7 @@ use crate::service::load::{KEYS, Load, Tally, Values, key, open_loop, payload};
 use crate::service::peers::Etcd;
 use crate::service::process::{allow_open_files, device_written_bytes};
 use crate::service::sql::{Sql, hiqlite};
-use crate::service::{raft_engine, system_calls};
+use crate::service::{manual, raft_engine, system_calls};
 use crate::statistics::{median, percentile};
 
 /// With large values, a scenario uses fewer keys, so that all values together have at most this size.
@@ -33,14 +33,17 @@ fn setup(scenario: Scenario, contestant: Contestant, certs: &Path) -> Setup<'_> 
         Server::Threads
     } else if matches!(contestant, Contestant::ThisMap | Contestant::MapWithoutSnapshots) {
         Server::CheckedMap
+    } else if contestant.follows_manual() {
+        Server::Manual
     } else if scenario.is_catch_up() {
         Server::Automatic
     } else {
         Server::New
     };
+    let serves_https = contestant == Contestant::ThisHttps || contestant.follows_manual();
     Setup {
-        certs: matches!(contestant, Contestant::ThisTls | Contestant::ThisHttps).then_some(certs),
-        serves_http: matches!(contestant, Contestant::ThisHttp | Contestant::ThisHttps),
+        certs: (serves_https || contestant == Contestant::ThisTls).then_some(certs),
+        serves_http: serves_https || contestant == Contestant::ThisHttp,
         keeps_log: matches!(contestant, Contestant::NoSnapshots | Contestant::MapWithoutSnapshots),
         server,
         round_trip: matches!(scenario, Scenario::LongLink | Scenario::FarCatchUp)
@@ -96,6 +99,13 @@ pub(super) async fn measure(
         Contestant::ThisHttp | Contestant::ThisHttps => {
             let kv = Kv::start_with(program, setup).await?;
             run(&OverHttp::new(kv, setup.certs).await?, case, window).await
+        }
+        Contestant::ThisManual => {
+            run(&manual::Native(&Kv::start_with(program, setup).await?), case, window).await
+        }
+        Contestant::ThisManualHttps => {
+            let kv = Kv::start_with(program, setup).await?;
+            run(&manual::Json(OverHttp::new(kv, setup.certs).await?), case, window).await
         }
         Contestant::ThisSqlite if case.scenario == Scenario::SqlInserts => {
             let sql = Sql::start(program, case.payload_bytes).await?;
