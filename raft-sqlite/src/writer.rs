@@ -281,6 +281,14 @@ impl Writer {
             Ok(value) => unless_local(self.complete(clock, kind, &seen, &schema))?.map(|()| value),
             Err(error) => Err(error),
         };
+        if result.is_err() && has_new_schema && self.has_added_virtual_table(&schema) {
+            // After `ROLLBACK TO`, the new table would stay in the transaction. SQLite 3.54 would then try to flush
+            // it at the next savepoint, and fail.
+            self.has_reloaded = true;
+            self.forget_schema();
+            self.repeat()?;
+            return Ok((result, seen));
+        }
         if result.is_err() {
             self.run("ROLLBACK TO _raft_command")?;
         }
@@ -292,6 +300,11 @@ impl Writer {
             self.forget_schema();
         }
         Ok((result, seen))
+    }
+
+    fn has_added_virtual_table(&mut self, before: &Schema) -> bool {
+        let is_new = |table| !before.virtual_tables.contains(table);
+        self.schema().as_ref().is_ok_and(|now| now.virtual_tables.iter().any(is_new))
     }
 
     fn begin(&mut self, clock: Clock, kind: Kind) -> Result<Arc<Schema>, SqlError> {
