@@ -319,6 +319,8 @@ impl Driver {
         }
         // The running query has left the applier's queue, but takes a place in the window.
         let window = self.meter.capacity(Call::Query).window(Duration::ZERO) - 1;
+        // If the core's limits hold committed entries back, only a few commands follow each window of queries.
+        let window = if self.state.is_behind() { (window / 3).max(1) } else { window };
         if unanswered <= window {
             return wanted;
         }
