@@ -182,6 +182,21 @@ fn slow_queries_do_not_starve_commands() {
 }
 
 #[test]
+fn commands_in_batches_of_one_get_their_share_beside_queries() {
+    let story = |cluster: Cluster<Tally>| async move {
+        let cost = COST * 2 / 5;
+        cluster.executor().set_costs(Some(Costs { command: cost, query: cost, ..COSTS }));
+        cluster.wait_for_leader().await;
+        let load = load_on(&cluster);
+        load.during(&[Path::Local, Path::Query], cost / 4, cluster.sleep(6 * SECOND)).await;
+        let answered = load.commands(Outcome::Answered, cluster.now() - 4 * SECOND);
+        assert!(cost * answered >= SECOND, "{answered}");
+    };
+    let simulation = Simulation::new(1).nodes(1).machine(Tally::default);
+    simulation.scenario(|setup| setup.options.core.limits.applying_entries_max = 1, story).unwrap();
+}
+
+#[test]
 fn status_shows_overload_only_while_it_lasts() {
     scenario(|cluster, load| async move {
         let overload = || cluster.leader_status().unwrap().overload;
