@@ -95,8 +95,9 @@ pub struct Sleeper {
     repeat_at: Duration,
     /// Set when a leader first sees that its last entry is committed, and stored by all followers in contact.
     settled: Option<Settled>,
-    /// The latest heartbeat round of a leader, and when [`Sleeper::await_responses`] first saw it.
-    latest_round: Option<(u64, Duration)>,
+    /// When [`Sleeper::await_responses`] first ran after a leader's latest periodic heartbeat. The rounds for reads
+    /// do not count, because they leave out a silent follower. Under steady reads, it would never get a heartbeat.
+    awaits_since: Option<Duration>,
     /// The index of the node's last entry in the previous driver round.
     last: Option<LogIndex>,
     /// When a follower sends a reminder, unless it learns earlier that its whole log is committed.
@@ -279,6 +280,7 @@ impl Sleeper {
             // A leader that wakes for a request sends entries, and needs no heartbeat beside them.
             leader.heartbeat_due = usual;
         }
+        self.awaits_since.take_if(|_| leader.heartbeat_due <= now);
     }
 
     /// Returns whether this node leads, and can serve its callers without the peers that were out of contact
@@ -437,8 +439,7 @@ impl Sleeper {
     /// more. Only a leader with a quorum of promises waits. Call this after [`Sleeper::delay_heartbeat`].
     pub fn await_responses(&mut self, node: &mut Node) {
         let RoleState::Leader(leader) = &node.role else { return };
-        self.latest_round.take_if(|(round, _)| *round != leader.round);
-        let (_, began_at) = *self.latest_round.get_or_insert((leader.round, node.now()));
+        let began_at = *self.awaits_since.get_or_insert(node.now());
         let in_contact = || leader.peers.iter().filter(|it| self.reaches(it.id));
         let may_wait = in_contact().any(|it| it.answered < Some(leader.round))
             && leader.transfer.is_none()

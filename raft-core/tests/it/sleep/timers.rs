@@ -221,6 +221,19 @@ fn leader_awaits_responses_for_half_an_election_timeout() {
 }
 
 #[test]
+fn reads_do_not_prolong_the_wait_for_responses() {
+    let mut hosts = with_unanswered_heartbeat();
+    assert_eq!(await_responses(&mut hosts), ms(TIMEOUT_MS / 2));
+    hosts.run(BEAT_MS);
+    read(&mut hosts);
+    hosts.run(0);
+    assert_eq!(await_responses(&mut hosts), ms(TIMEOUT_MS / 2 - BEAT_MS));
+    // The next periodic heartbeat begins a new wait.
+    hosts.run(TIMEOUT_MS / 2 - BEAT_MS);
+    assert_eq!(await_responses(&mut hosts), ms(TIMEOUT_MS / 2));
+}
+
+#[test]
 fn leader_that_needs_heartbeats_awaits_no_responses() {
     for disturb in [read, transfer, lose_the_quorum] {
         let mut hosts = with_unanswered_heartbeat();
