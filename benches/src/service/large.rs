@@ -1,4 +1,4 @@
-//! The program `large`. Its nodes are three processes of `raft_service::run`, with the default options.
+//! The program `large`. Its nodes are three processes of `raft_service::run`.
 
 mod accounts;
 
@@ -23,6 +23,9 @@ use super::process::{Servers, block_on, free_addresses, parse_seconds};
 const MAP_VARIABLE: &str = "LARGE_MAP";
 const PERSISTENT: &str = "OrdMap";
 const COPIED: &str = "BTreeMap";
+
+/// Filling the state can take long enough for a snapshot, whose memory would then count as the state's.
+const ONLY_REQUESTED_SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "17MiB"];
 
 const WAIT_MAX: Duration = Duration::from_secs(4000);
 const POLL: Duration = Duration::from_millis(20);
@@ -72,14 +75,11 @@ pub fn large() -> Result<ExitCode> {
 }
 
 async fn snapshots(map: &str, keys: u64) -> Result<()> {
-    let mut nodes = Nodes::start(map).await?;
+    let mut nodes = Nodes::start(map, &ONLY_REQUESTED_SNAPSHOTS).await?;
     for first in (0..keys).step_by(10_000) {
         nodes.session.propose(&(first..keys.min(first + 10_000), Duration::ZERO)).await?;
     }
     let filled = nodes.settle().await?;
-    if filled.snapshot.is_some() {
-        println!("ignore the figures for memory: a slow start has already caused a snapshot");
-    }
     let state_bytes = nodes.servers.resident_bytes(0)?;
     println!("{map}: {keys} keys, {} MiB in memory", state_bytes >> 20);
 
@@ -110,7 +110,7 @@ async fn snapshots(map: &str, keys: u64) -> Result<()> {
 }
 
 async fn restart(name: &str, signal: Signal, load: Duration) -> Result<()> {
-    let mut nodes = Nodes::start(PERSISTENT).await?;
+    let mut nodes = Nodes::start(PERSISTENT, &[]).await?;
     let began = Instant::now();
     let writes = std::iter::from_fn(|| {
         (began.elapsed() < load).then(|| nodes.write(0, Duration::from_millis(1)))
@@ -137,13 +137,13 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn start(map: &str) -> Result<Nodes> {
+    async fn start(map: &str, flags: &[&str]) -> Result<Nodes> {
         let addresses = free_addresses(3)?;
         let list = NODES.map(|node| format!("{}={}", id(node).0, addresses[node])).join(",");
         let mut servers = Servers::start(&std::env::current_exe()?, |command, node, data| {
             let _ = fs::create_dir(data); // The node reports a missing directory.
             command.env(MAP_VARIABLE, map).args(["node", "--auto", "--cluster", &list]);
-            command.args(["--id", &id(node).0.to_string(), "--data"]).arg(data);
+            command.args(["--id", &id(node).0.to_string(), "--data"]).arg(data).args(flags);
         })?;
         let options = ConnectOptions::new(&list.parse::<Cluster>()?);
         let client = options.deadline(Duration::from_secs(120)).connect::<Accounts>();

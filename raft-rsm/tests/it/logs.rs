@@ -7,9 +7,9 @@ use raft_rsm::raft_core::{Incarnation, Member, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::{Counter, TestCluster};
 use raft_rsm::{MembershipChange, Options};
-use test_support::Ran;
 
 use crate::cluster::{Cluster, Command};
+use crate::own_process::in_own_process;
 
 /// The log of this process, which includes the clusters of all tests that run at the same time.
 static LOG: Mutex<Vec<Arc<str>>> = Mutex::new(Vec::new());
@@ -119,19 +119,13 @@ fn leader_logs_why_it_gives_up_leadership() {
 /// Runs in a process of its own, because other tests log errors. `.ci/guest` checks the same through `log`.
 #[test]
 fn healthy_test_cluster_logs_no_error() {
-    const IS_CHILD: &str = "RAFT_TEST_IS_CHILD";
-    if std::env::var_os(IS_CHILD).is_none() {
-        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let output =
-            Ran::of(child.arg("healthy_test_cluster_logs_no_error").env(IS_CHILD, "1")).ok().stdout;
-        let output = String::from_utf8_lossy(&output);
-        return assert!(output.contains("ok. 1 passed"), "{output}");
-    }
-    record_logs();
-    let mut cluster = TestCluster::start(3, Counter::default);
-    cluster.wait_for("the shutdown", cluster.node(NodeId(1)).shutdown());
-    cluster.stop(NodeId(2));
-    drop(cluster);
-    assert!(!has_line(&["ERROR"]), "{LOG:#?}");
-    assert_eq!(count_lines(&["node{id=", "stopped by the test"]), 2);
+    in_own_process("healthy_test_cluster_logs_no_error", || {
+        record_logs();
+        let mut cluster = TestCluster::start(3, Counter::default);
+        cluster.wait_for("the shutdown", cluster.node(NodeId(1)).shutdown());
+        cluster.stop(NodeId(2));
+        drop(cluster);
+        assert!(!has_line(&["ERROR"]), "{LOG:#?}");
+        assert_eq!(count_lines(&["node{id=", "stopped by the test"]), 2);
+    });
 }

@@ -1,4 +1,4 @@
-//! What a node tells its operator while the state machine does long work. The machine moves the clock itself.
+//! A node tells its operator about long work of the state machine. The machine moves the clock itself.
 
 use std::io;
 use std::sync::Arc;

@@ -36,6 +36,7 @@ mod leadership;
 mod logs;
 mod long_work;
 mod metrics_table;
+mod own_process;
 mod plain_addresses;
 mod planted;
 mod remedies;
@@ -46,6 +47,8 @@ mod runtime_threads;
 #[cfg(feature = "tokio")]
 mod runtime_tokio;
 mod serve_options;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod snapshot_memory;
 mod storage_backup;
 mod storage_crash;
 mod storage_damage;

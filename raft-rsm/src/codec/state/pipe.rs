@@ -1,9 +1,10 @@
 //! Passes the bytes of an image to a reader while they are written, so that the image is never in memory as a
 //! whole. serde can pause neither side, so the reader gets its own thread.
 
+use std::hint::black_box;
 use std::io::{self, Cursor, Read, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::{self, Scope};
+use std::thread::{self, Scope, ScopedJoinHandle};
 
 /// An image up to this size is read on the writer's thread, because a new thread would cost more.
 const SHORT_BYTES_MAX: usize = 4096;
@@ -13,6 +14,11 @@ const CHUNKS_PENDING_MAX: usize = 16;
 
 /// The reader limits its use of the stack, but cannot see all of it. An overflow would end the process.
 const STACK_BYTES: usize = 8 << 20;
+
+/// The reader allocates a block of this size, which is freed after its thread has ended. Only such a `free` makes
+/// glibc return the thread's arena to the system. Otherwise each snapshot could leave a copy of the state behind, in
+/// another arena. A smaller block has no effect, and one of twice the size lies outside the arena.
+const TRIM_BYTES: usize = 64 * 1024;
 
 type Reader<'r> = Box<dyn FnOnce(&mut dyn Read) + Send + 'r>;
 
@@ -24,19 +30,29 @@ pub(super) fn read_while_writing(
     read: Reader<'_>,
 ) -> io::Result<()> {
     thread::scope(|scope| {
-        let mut tee = Tee { image, scope, stage: Stage::Collecting(Vec::new(), read) };
+        let mut tee =
+            Tee { image, scope, thread: None, stage: Stage::Collecting(Vec::new(), read) };
         let written = write(&mut tee);
-        match tee.stage {
+        let result = match tee.stage {
             Stage::Collecting(bytes, read) => written.map(|()| read(&mut &*bytes)),
-            Stage::Sending(_) => written,
+            Stage::Sending(sender) => {
+                drop(sender);
+                written
+            }
             Stage::ReaderGone => Ok(()),
+        };
+        // This frees the block of `TRIM_BYTES`.
+        if let Some(Err(panic)) = tee.thread.map(ScopedJoinHandle::join) {
+            std::panic::resume_unwind(panic);
         }
+        result
     })
 }
 
 struct Tee<'w, 's, 'e> {
     image: &'w mut dyn Write,
     scope: &'s Scope<'s, 'e>,
+    thread: Option<ScopedJoinHandle<'s, Vec<u8>>>,
     stage: Stage<'s>,
 }
 
@@ -59,9 +75,13 @@ impl Write for Tee<'_, '_, '_> {
                     let (sender, later) = sync_channel(CHUNKS_PENDING_MAX);
                     let mut chunks = Chunks { current: Cursor::new(first), later };
                     let thread = thread::Builder::new().name("raft-read-back".to_owned());
-                    thread
-                        .stack_size(STACK_BYTES)
-                        .spawn_scoped(self.scope, move || read(&mut chunks))?;
+                    let run = move || {
+                        let block = black_box(Vec::with_capacity(TRIM_BYTES));
+                        read(&mut chunks);
+                        block
+                    };
+                    self.thread =
+                        Some(thread.stack_size(STACK_BYTES).spawn_scoped(self.scope, run)?);
                     Stage::Sending(sender)
                 }
             }

@@ -2,7 +2,6 @@
 
 use std::fmt::Debug;
 use std::io::{self, Read};
-use std::process::Command;
 use std::time::Duration;
 
 use raft_rsm::testing::{from_bytes_in, to_bytes_in};
@@ -17,6 +16,7 @@ use serde_json::{Value, json};
 use test_support::{eventually, free_members};
 
 use crate::logs::{count_lines, record_logs};
+use crate::own_process::in_own_process;
 use crate::teardown::shut_down_all;
 
 /// The commands and responses of one release. All releases have the same default command.
@@ -328,16 +328,12 @@ fn unreadable_unchecked_image_warns_against_restarts() {
 /// Runs in a process of its own, because other tests call `snapshot_of` too.
 #[test]
 fn snapshot_of_warns_once() {
-    const IS_CHILD: &str = "RAFT_TEST_IS_CHILD";
-    if std::env::var_os(IS_CHILD).is_none() {
-        let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.arg("snapshot_of_warns_once").env(IS_CHILD, "1").output().unwrap();
-        return assert_says(&String::from_utf8_lossy(&output.stdout), &["ok. 1 passed"]);
-    }
-    record_logs();
-    let warnings = || count_lines(&["WARN", "`snapshot_of` can lose all data"]);
-    checked_snapshot_of(&1).write_to(&mut io::sink()).unwrap();
-    assert_eq!(warnings(), 0);
-    drop([snapshot_of(&1), snapshot_of(&"another type")]);
-    assert_eq!(warnings(), 1);
+    in_own_process("snapshot_of_warns_once", || {
+        record_logs();
+        let warnings = || count_lines(&["WARN", "`snapshot_of` can lose all data"]);
+        checked_snapshot_of(&1).write_to(&mut io::sink()).unwrap();
+        assert_eq!(warnings(), 0);
+        drop([snapshot_of(&1), snapshot_of(&"another type")]);
+        assert_eq!(warnings(), 1);
+    });
 }
