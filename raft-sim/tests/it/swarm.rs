@@ -75,9 +75,9 @@ pub(crate) fn subject() -> Subject<ReadsAndWrites> {
 }
 
 /// Runs the seeds, and asserts that none has a violation.
-fn passes(seeds: Range<u64>) -> Summary {
+fn passes(seeds: Range<u64>, duration: Duration) -> Summary {
     let count = seeds.end - seeds.start;
-    let bounds = Bounds { duration: Duration::from_secs(15), ..Bounds::default() };
+    let bounds = Bounds { duration, ..Bounds::default() };
     let summary = subject().run_all(seeds, &bounds, 4, 3, &|_, _| ()).unwrap();
     for bad in &summary.violations {
         let replay = cli::replay("cargo run --release -p raft-sim --", bad.seed, &bounds);
@@ -93,7 +93,8 @@ fn passes(seeds: Range<u64>) -> Summary {
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn swarm_of_seeds_0_to_399_has_no_violation() {
-    let summary = passes(0..400);
+    // A shorter run ends before a slow machine has worked long enough for a snapshot.
+    let summary = passes(0..400, Bounds::default().duration);
     let count = summary.seeds;
     let sizes: Vec<usize> = summary.cluster_sizes.keys().copied().collect();
     assert_eq!(sizes, [1, 2, 3, 4, 5, 6, 7]);
@@ -209,7 +210,7 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
 
 #[test]
 fn swarm_of_seeds_320_to_329_has_no_violation() {
-    passes(320..330);
+    passes(320..330, Duration::from_secs(15));
 }
 
 /// Another program fills the disk for a moment, while a leader with a database writes a snapshot for its
