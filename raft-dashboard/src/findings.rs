@@ -276,11 +276,11 @@ impl<'e> Judge<'e> {
 
     /// Returns a node which reports that `id` is outvoted. A removed node does not count, because it never learns
     /// of a return.
-    fn outvoted_witness(&self, id: NodeId) -> Option<NodeId> {
+    fn outvoted_reporter(&self, id: NodeId) -> Option<NodeId> {
         let is_member = |id| self.freshest.is_none_or(|it| it.configuration.contains(id));
         let members = self.statuses().filter(|it| is_member(it.id));
-        let mut witnesses = self.status(id).into_iter().chain(members);
-        witnesses.find(|it| it.outvoted.contains(&id)).map(|it| it.id)
+        let mut reporters = self.status(id).into_iter().chain(members);
+        reporters.find(|it| it.outvoted.contains(&id)).map(|it| it.id)
     }
 
     /// Returns each impairment of the node once, whether the node itself or its leader reports it.

@@ -19,7 +19,7 @@
 //! - `ports.rs`: the transport and the connector of a node.
 //! - `foreign.rs`: nodes of other clusters, and nodes that run on a copy of a disk. `choice.rs`
 //!   checks that clients are not misled by them.
-//! - `witnesses.rs`: watches a node that starts from an old copy of its disk.
+//! - `respondents.rs`: watches a node that starts from an old copy of its disk.
 //! - `own_process.rs`: proposals and reads without the network, made by a service that runs in the
 //!   same process as the node.
 
@@ -39,10 +39,10 @@ mod own_storage;
 mod ports;
 mod priorities;
 mod program;
+mod respondents;
 mod rot;
 mod start;
 mod upgrades;
-mod witnesses;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

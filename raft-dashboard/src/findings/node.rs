@@ -44,8 +44,8 @@ struct Node<'n, 'e> {
 }
 
 impl Node<'_, '_> {
-    fn add(&mut self, kind: Kind, witness: NodeId, problem: &str, remedy: &'static str) {
-        let mut nodes = vec![self.id, witness];
+    fn add(&mut self, kind: Kind, reporter: NodeId, problem: &str, remedy: &'static str) {
+        let mut nodes = vec![self.id, reporter];
         nodes.dedup();
         let mut finding = Finding::new(kind, nodes, problem, remedy);
         if self.judge.freshest.is_some_and(|it| !it.configuration.is_voter(self.id)) {
@@ -142,7 +142,7 @@ impl Node<'_, '_> {
                     "wait if you expect such a long command, or else see its log, and restart the process",
                 ),
                 // An outvoted node reports this impairment too, but waiting does not help it.
-                Impairment::Restoring if self.judge.outvoted_witness(id).is_some() => continue,
+                Impairment::Restoring if self.judge.outvoted_reporter(id).is_some() => continue,
                 Impairment::Restoring if self.judge.status(id).is_some_and(tries_migration) => {
                     continue;
                 }
@@ -226,23 +226,23 @@ impl Node<'_, '_> {
     /// Adds the reports that matter even if this node gives no status.
     fn reports_of_others(&mut self) {
         let id = self.id;
-        if let Some(witness) = self.judge.outvoted_witness(id) {
+        if let Some(reporter) = self.judge.outvoted_reporter(id) {
             let remedy = "if its program has changed, halt the rollout, and start the previous program; if that does \
                           not help, move its data directory away, and let it join with an empty disk";
-            self.add(Kind::Outvoted, witness, &format!("node {id} {}", Trouble::Outvoted), remedy);
+            self.add(Kind::Outvoted, reporter, &format!("node {id} {}", Trouble::Outvoted), remedy);
         }
         for status in self.judge.statuses() {
-            let witness = status.id;
+            let reporter = status.id;
             for (_, text) in stall_warnings(status).filter(|(follower, _)| *follower == id) {
                 let problem = format!("node {id} {text}");
-                self.add(Kind::Stalled, witness, &problem, "see docs/operations.md");
+                self.add(Kind::Stalled, reporter, &problem, "see docs/operations.md");
             }
             if status.forgetful.contains(&id) {
                 let problem = format!(
-                    "node {witness} has noticed that node {id} forgot acknowledged entries"
+                    "node {reporter} has noticed that node {id} forgot acknowledged entries"
                 );
                 let remedy = "do not start nodes from old copies of their disks";
-                self.add(Kind::Forgetful, witness, &problem, remedy);
+                self.add(Kind::Forgetful, reporter, &problem, remedy);
             }
             let has_own_finding = self.judge.status(id).and_then(trial_failure).is_some();
             if status.version_waits_for.contains(&id) && !has_own_finding {
@@ -251,9 +251,9 @@ impl Node<'_, '_> {
                     false => format!("version {} of the library", status.library_version_known),
                 };
                 let problem =
-                    format!("node {witness} cannot put {version} in force without node {id}");
+                    format!("node {reporter} cannot put {version} in force without node {id}");
                 let remedy = "run the same new program on both, without a version_max";
-                self.add(Kind::UpgradeWaits, witness, &problem, remedy);
+                self.add(Kind::UpgradeWaits, reporter, &problem, remedy);
             }
         }
     }

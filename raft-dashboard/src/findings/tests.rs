@@ -124,9 +124,9 @@ fn voter_with_a_new_disk_counts_as_failed_until_it_votes() {
 fn outvoted_voter_is_unsafe_and_a_learner_is_a_warning() {
     let members = Configuration::new((1..=3).map(NodeId), [NodeId(4)]);
     for (id, severity) in [(3, Severity::Unsafe), (4, Severity::Warning)] {
-        for witness in [2, id] {
+        for reporter in [2, id] {
             let mut answers = healthy(&members);
-            status(&mut answers, witness).outvoted.push(NodeId(id));
+            status(&mut answers, reporter).outvoted.push(NodeId(id));
             status(&mut answers, id).impaired.push((NodeId(id), Impairment::Restoring));
             assert_eq!(judged(&answers), [(Kind::Outvoted, severity)]);
         }

@@ -45,22 +45,22 @@
 //! - A. Horn, D. Kroening: Faster linearizability checking via P-compositionality. 2015.
 
 mod counts;
+mod log_order;
 mod search;
 mod sets;
 #[cfg(test)]
 mod tests;
 mod timeline;
 mod violation;
-mod witness;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 
+pub use self::log_order::Applications;
 use self::search::{AtOnce, Found, Search};
 use self::timeline::{OperationOf, Timeline};
 pub use self::violation::{Reached, Shown, Violation};
-pub use self::witness::Applications;
 use crate::history::History;
 use crate::model::Model;
 
@@ -157,8 +157,8 @@ fn check_partitions<M: Model + ?Sized>(
         let is_order_known = !applications.is_empty()
             && operations.iter().any(|one| model.command_digest(&one.input).is_some());
         if is_order_known
-            && let Some(order) = witness::find(model, &operations, applications)
-            && witness::is_linearization(model, &operations, &order)
+            && let Some(order) = log_order::find(model, &operations, applications)
+            && log_order::is_linearization(model, &operations, &order)
         {
             continue;
         }

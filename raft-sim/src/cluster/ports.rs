@@ -1,5 +1,5 @@
 //! Wraps the transport and the connector of each node. The wrappers route traffic to the foreign
-//! nodes that listen at addresses of the cluster. They also let `witnesses.rs` watch a node that
+//! nodes that listen at addresses of the cluster. They also let `respondents.rs` watch a node that
 //! starts from an old copy of its disk.
 
 use std::collections::BTreeMap;
@@ -16,8 +16,8 @@ use raft_rsm::wire::{Request, read_request};
 use raft_rsm::{Identity, Transport};
 
 use super::AnyCluster;
+use super::respondents::Respondents;
 use super::start::FIRST_CLIENT;
-use super::witnesses::Witnesses;
 use crate::event::Site;
 use crate::executor::ProcessId;
 use crate::names::DELIVERY_TASK;
@@ -46,7 +46,7 @@ pub(super) struct Ports {
     /// Whether the real cluster can be reached from a second founding (another cluster that was created with
     /// the same cluster id).
     pub(super) second_is_connected: bool,
-    pub(super) old_copies: BTreeMap<NodeId, Witnesses>,
+    pub(super) old_copies: BTreeMap<NodeId, Respondents>,
 }
 
 struct NodeTransport {
@@ -60,7 +60,7 @@ struct NodeConnector {
     cluster: AnyCluster,
     id: NodeId,
     /// Whether the node uses this connector at its start, to ask the other nodes for their status. If so, the
-    /// answers are recorded for `witnesses.rs`.
+    /// answers are recorded for `respondents.rs`.
     checks_start: bool,
     inner: Arc<dyn Connector>,
 }

@@ -23,7 +23,7 @@ enum Start {
     Verified,
     /// The other members answer the node in time. If they do not, the operator restarts the node with
     /// `verify_start`.
-    Witnessed,
+    Answered,
     /// A majority of the voters, not counting this node, has all of this node's entries. So it does not
     /// matter which members answer when the node starts.
     Dispensable,
@@ -37,8 +37,7 @@ impl Nemesis {
             let ids = nemesis.cluster.ids();
             while let Some(id) = ids.get(random.index(ids.len())) {
                 let age = random.duration(&(POLL_INTERVAL..POLL_INTERVAL * 2 + until / 2));
-                let start =
-                    *random.choose(&[Start::Verified, Start::Witnessed, Start::Dispensable]);
+                let start = *random.choose(&[Start::Verified, Start::Answered, Start::Dispensable]);
                 if nemesis.copy_and_restore(*id, age, start, until).await.is_none() {
                     return;
                 }
@@ -59,7 +58,7 @@ impl Nemesis {
         let cluster = &self.cluster;
         let status = || match start {
             Start::Dispensable => self.dispensable(node),
-            Start::Verified | Start::Witnessed => cluster.status(node),
+            Start::Verified | Start::Answered => cluster.status(node),
         };
         let before = self.when(until, status).await?;
         let copy = cluster.disk(node).copy();
@@ -92,7 +91,7 @@ impl Nemesis {
         } else if start == Start::Dispensable
             && (now.configuration != before.configuration || !now.configuration.contains(node))
         {
-            start = Start::Witnessed;
+            start = Start::Answered;
         }
         let kind = if start == Start::Verified { "old copy (verified start)" } else { "old copy" };
         self.emit_fault(kind, format!("node {node}, from entry {} to {}", now.last, before.last));
@@ -101,7 +100,7 @@ impl Nemesis {
         self.emit(Event::OldCopy { node, is_restored: true });
         match start {
             Start::Verified => self.verify_start(node, true),
-            Start::Witnessed => cluster.watch_old_copy(node, &now.configuration, may_lead_alone),
+            Start::Answered => cluster.watch_old_copy(node, &now.configuration, may_lead_alone),
             Start::Dispensable => {}
         }
         self.start(node);
@@ -122,7 +121,8 @@ impl Nemesis {
             let is_outside = self.committed().is_some_and(|members| !members.contains(node));
             let is_alone =
                 cluster.status(node).is_some_and(|it| votes_alone(&it.configuration, node));
-            if cluster.lacks_witnesses(node, is_alone) || (is_outside && !self.verifies_start(node))
+            if cluster.lacks_respondents(node, is_alone)
+                || (is_outside && !self.verifies_start(node))
             {
                 let was_running = cluster.life(node).is_some();
                 cluster.crash(node, Crash::Killed);

@@ -92,7 +92,7 @@ struct Search {
     remaining: BTreeSet<GroupId>,
     targets: Targets,
     /// The hosts that have answered, and are not drained by this call.
-    witnesses: Vec<NodeId>,
+    respondents: Vec<NodeId>,
     /// The further hosts that are not in the client's list and have not answered, each with the error.
     unlisted: BTreeMap<NodeId, GroupError>,
     /// The drained hosts that did not return their list of replicas, each with the error.
@@ -148,7 +148,7 @@ impl HostClient {
         let mut tried: BTreeSet<GroupId> = BTreeSet::new();
         let mut moves = 0;
         for round in 0..SEARCHES_MAX {
-            let Search { affected, remaining, targets, witnesses, unlisted, mut silent, error } =
+            let Search { affected, remaining, targets, respondents, unlisted, mut silent, error } =
                 self.search(hosts).await?;
             let now = self.runtime.now();
             silent_since.retain(|host, _| silent.contains_key(host));
@@ -177,7 +177,7 @@ impl HostClient {
             if !self.any_returns(&silent, down_at).await {
                 // Only the other hosts know the groups of a host that is down, so all running ones must answer.
                 silent.extend(unlisted);
-                return self.refuse_running(silent, &witnesses).await;
+                return self.refuse_running(silent, &respondents).await;
             }
         }
         Err(GroupError::Unavailable(
@@ -251,7 +251,7 @@ impl HostClient {
             }
         };
         self.visit_groups(host, true, visit).await?;
-        search.witnesses.push(host);
+        search.respondents.push(host);
         Ok(HostStatus { replicas, ..self.repeat(|| self.status(host)).await? })
     }
 

@@ -333,9 +333,9 @@ impl Findings {
             Some(Err(error)) => matches!(error, GroupError::Unknown(_)) && !leads_alone,
             None => self.left.contains(&voter.id),
         };
-        let witnesses = Vec::from_iter(voters.iter().filter(has_given_up).map(|voter| voter.id));
-        let is_own_word = leads_alone && witnesses == [leader.host];
-        witnesses.len() * 2 >= voters.len() && !is_own_word
+        let agreeing = Vec::from_iter(voters.iter().filter(has_given_up).map(|voter| voter.id));
+        let is_own_word = leads_alone && agreeing == [leader.host];
+        agreeing.len() * 2 >= voters.len() && !is_own_word
     }
 }
 

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn single_member_is_no_witness_for_a_loopback_address() {
+    fn single_member_cannot_confirm_a_loopback_address() {
         let alone = outside(Reached { by_peer: None, ..NO }, Reached { by_peer: None, ..YES });
         assert_eq!(alone.verdict(), Verdict::Moved);
         assert_eq!(Evidence { becomes_local: true, ..alone }.verdict(), Verdict::Unknown);

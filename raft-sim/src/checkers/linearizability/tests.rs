@@ -1,6 +1,6 @@
 mod brute_force;
+mod log_order;
 mod planted;
-mod witness;
 
 use std::time::Duration;
 

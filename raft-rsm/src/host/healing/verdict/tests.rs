@@ -67,7 +67,7 @@ fn voter_is_deleted_when_its_own_voters_have_given_it_up() {
 }
 
 #[test]
-fn wiped_host_is_no_witness_for_a_sole_voter() {
+fn wiped_host_does_not_confirm_a_sole_voter() {
     let answers = [(2, Err(GroupError::Unknown(GROUP))), (3, Ok(replica(&[3], 3)))];
     assert_eq!(judge(Some(&[1, 2]), &answers), "undecided");
 }

@@ -115,7 +115,7 @@ impl IdentityCheck {
                  both sides until you have decided which cluster continues"
             );
         }
-        if let Some(term) = self.check.answered(status, relation.is_witness(), state.now) {
+        if let Some(term) = self.check.answered(status, relation.is_respondent(), state.now) {
             node.skip_term(term);
         }
     }

@@ -60,7 +60,7 @@ pub(super) enum Admission {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Relation {
     /// The peer has this node's history, or one of the two nodes has no history yet.
-    Witness,
+    Respondent,
     /// The peer belongs to another cluster, and this status is the first proof.
     NewStranger,
     /// The peer's status says nothing about this cluster, or the peer is known to be in another one.
@@ -69,8 +69,8 @@ pub(super) enum Relation {
 
 impl Relation {
     /// Whether the peer's term and log are evidence about this node's cluster.
-    pub(super) fn is_witness(self) -> bool {
-        self == Relation::Witness
+    pub(super) fn is_respondent(self) -> bool {
+        self == Relation::Respondent
     }
 }
 
@@ -187,7 +187,7 @@ impl History {
             // The peer has a configuration of this cluster, but that configuration names another incarnation
             // for the peer's id. So the peer may belong to a second cluster with the same id, and may have
             // received the configuration before it could tell the two clusters apart. Such a peer does not
-            // count as a witness.
+            // count as a respondent.
             let is_outsider = theirs
                 .member(status.id)
                 .is_some_and(|place| !place.is(status.id, status.incarnation))
@@ -197,14 +197,14 @@ impl History {
                 return Relation::Unrelated;
             }
             self.relate(voters(theirs).chain([peer]));
-            return Relation::Witness;
+            return Relation::Respondent;
         }
         let has_history = names_majority(theirs);
         if self.is_guarded() && has_history && names(theirs, peer) {
             let is_news = self.suspect(peer, true);
             return if is_news { Relation::NewStranger } else { Relation::Unrelated };
         }
-        let is_witness = if self.is_guarded() {
+        let is_respondent = if self.is_guarded() {
             let place = self.configuration.member(status.id);
             let may_be_member =
                 place.is_some_and(|member| member.is(status.id, status.incarnation));
@@ -212,7 +212,7 @@ impl History {
         } else {
             theirs.member(own_id).is_none_or(|member| member.is(own_id, own_incarnation))
         };
-        if is_witness { Relation::Witness } else { Relation::Unrelated }
+        if is_respondent { Relation::Respondent } else { Relation::Unrelated }
     }
 
     /// Whether the node refuses unknown leaders. A node that joins without a known voter must follow any

@@ -6,13 +6,13 @@
 //!
 //! Only the other nodes can know what the node has forgotten. So the node asks each of them for its status,
 //! and takes no part in Raft until each call has been answered or has failed. A node that answers and belongs
-//! to this cluster is a *witness*. From the answers, the node computes its *vote limit*: this node votes only
+//! to this cluster is a *respondent*. From the answers, the node computes its *vote limit*: this node votes only
 //! for candidates whose log reaches that limit. The limit has two parts:
 //!
-//! - The greatest commit index of a witness. This part holds until the node stops. It blocks no election,
+//! - The greatest commit index of a respondent. This part holds until the node stops. It blocks no election,
 //!   because each future leader has all committed entries.
-//! - The last entry of each witness that is a voter, because this entry may be committed although the witness
-//!   does not know that yet. This part holds only for a few election timeouts. Otherwise, if the witness failed
+//! - The last entry of each respondent that is a voter, because this entry may be committed although the respondent
+//!   does not know that yet. This part holds only for a few election timeouts. Otherwise, if the respondent failed
 //!   and no other node had its last entry, the remaining majority could elect no leader. With
 //!   [`crate::Options::verify_start`], this part holds until the node's own log has reached the entry.
 
@@ -46,11 +46,11 @@ pub(super) struct StartCheck {
     wait_until: Option<Duration>,
     /// The node waits at least until this time, even if no answer is missing.
     not_before: Duration,
-    /// How long the last entry of a witness raises the vote limit: see [`PREFERRED_TIMEOUTS`].
+    /// How long the last entry of a respondent raises the vote limit: see [`PREFERRED_TIMEOUTS`].
     preferred_for: Duration,
     phase: Phase,
-    witnesses: NodeMap<Witness>,
-    /// The nodes that a sole voter has counted as witnesses, although they may belong to another cluster.
+    respondents: NodeMap<Respondent>,
+    /// The nodes that a sole voter has counted as respondents, although they may belong to another cluster.
     /// They are asked again, because this cluster's real member may later return to the same address.
     strangers: BTreeSet<NodeId>,
     /// The nodes to which at least one status call has ended. The value is the incarnation that has answered,
@@ -68,15 +68,15 @@ pub(super) struct StartCheck {
     next_deadline: Duration,
 }
 
-/// The facts from the latest status of a witness.
-struct Witness {
+/// The facts from the latest status of a respondent.
+struct Respondent {
     incarnation: Incarnation,
     configuration: Configuration,
     commit: LogIndex,
     /// The last entry that is known to be committed.
     committed: Option<EntryId>,
     last: EntryId,
-    /// The last entry that the witness has, or had before its log was damaged.
+    /// The last entry that the respondent has, or had before its log was damaged.
     reached: EntryId,
     /// Until when `reached` raises the vote limit.
     preferred_until: Duration,
@@ -112,7 +112,7 @@ impl StartCheck {
             not_before: Duration::ZERO,
             preferred_for: election_timeout.saturating_mul(PREFERRED_TIMEOUTS),
             phase: Phase::Waiting,
-            witnesses: NodeMap::default(),
+            respondents: NodeMap::default(),
             strangers: BTreeSet::new(),
             asked: NodeMap::default(),
             hosts: BTreeMap::new(),
@@ -194,13 +194,16 @@ impl StartCheck {
         if self.is_waiting() || !self.is_verifying() {
             return Vec::new();
         }
-        let voters = self.witnesses.iter().filter(|(id, witness)| self.is_voter(*id, witness));
-        let (answering, failed): (Vec<_>, Vec<_>) =
-            voters.partition(|(id, witness)| self.answered_by(*id) == Some(witness.incarnation));
-        let available = answering.iter().map(|(_, witness)| witness.reached).fold(last, Ord::max);
-        let is_needed =
-            |witness: &Witness| witness.reached > available && witness.preferred_until <= now;
-        failed.iter().filter(|(_, witness)| is_needed(witness)).map(|(id, _)| *id).collect()
+        let voters =
+            self.respondents.iter().filter(|(id, respondent)| self.is_voter(*id, respondent));
+        let (answering, failed): (Vec<_>, Vec<_>) = voters
+            .partition(|(id, respondent)| self.answered_by(*id) == Some(respondent.incarnation));
+        let available =
+            answering.iter().map(|(_, respondent)| respondent.reached).fold(last, Ord::max);
+        let is_needed = |respondent: &Respondent| {
+            respondent.reached > available && respondent.preferred_until <= now
+        };
+        failed.iter().filter(|(_, respondent)| is_needed(respondent)).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
@@ -222,7 +225,7 @@ impl StartCheck {
     pub(super) fn answered(
         &mut self,
         status: Status,
-        is_witness: bool,
+        is_respondent: bool,
         now: Duration,
     ) -> Option<Term> {
         let peer = status.id;
@@ -233,24 +236,24 @@ impl StartCheck {
         }
         self.asked.insert(peer, Some(status.incarnation));
         self.has_news = true;
-        // A peer that seems to be in another cluster is no witness, but a waiting sole voter still uses the
+        // A peer that seems to be in another cluster is no respondent, but a waiting sole voter still uses the
         // peer's status. If this node's data is old, all voters may have been replaced since, so its own
         // cluster looks like another one. Ignoring the peer could let the node elect itself on old data.
         let leads_alone = votes_alone(&self.start_configuration, self.own) && self.is_waiting();
-        if !is_witness && !leads_alone {
+        if !is_respondent && !leads_alone {
             return None;
         }
-        if !is_witness {
+        if !is_respondent {
             self.strangers.insert(peer);
         } else if self.strangers.remove(&peer) {
-            self.witnesses.remove(peer);
+            self.respondents.remove(peer);
         }
-        // Once this node has stopped waiting, a later status of a known witness does not raise the vote
-        // limit. Any terms and entries that are new in that status reached the witness after this node's
+        // Once this node has stopped waiting, a later status of a known respondent does not raise the vote
+        // limit. Any terms and entries that are new in that status reached the respondent after this node's
         // start, so this node cannot have forgotten them.
-        let before = self.witnesses.get(peer).filter(|_| !self.is_waiting());
-        // A new incarnation means that the witness has lost its disk since its earlier answer. The new status
-        // says nothing about the entries that the witness had, so the earlier answer stays.
+        let before = self.respondents.get(peer).filter(|_| !self.is_waiting());
+        // A new incarnation means that the respondent has lost its disk since its earlier answer. The new status
+        // says nothing about the entries that the respondent had, so the earlier answer stays.
         if before.is_some_and(|before| before.incarnation != status.incarnation) {
             return None;
         }
@@ -258,7 +261,7 @@ impl StartCheck {
         let Status { incarnation, configuration, commit, last, .. } = status;
         let reached = last.max(status.lost.unwrap_or_default());
         if before.is_none_or(|before| reached < before) {
-            let witness = Witness {
+            let respondent = Respondent {
                 incarnation,
                 // Clones share their memory, so an equal configuration is stored only once.
                 configuration: if configuration == self.start_configuration {
@@ -272,7 +275,7 @@ impl StartCheck {
                 reached,
                 preferred_until: now.saturating_add(self.preferred_for),
             };
-            self.witnesses.insert(peer, witness);
+            self.respondents.insert(peer, respondent);
         }
         before.is_none().then_some(term)
     }
@@ -307,7 +310,8 @@ impl StartCheck {
         };
         self.unanswered = targets.into_iter().filter(is_open).collect();
         self.vote_limit = self.limit_at(now);
-        let preferred = self.witnesses.values().map(|it| it.preferred_until).filter(|at| *at > now);
+        let preferred =
+            self.respondents.values().map(|it| it.preferred_until).filter(|at| *at > now);
         let waits = self.wait_until.into_iter().chain([self.not_before]);
         let waits = waits.filter(|at| self.is_waiting() && *at > now);
         self.next_deadline = preferred.chain(waits).min().unwrap_or(Duration::MAX);
@@ -324,7 +328,7 @@ impl StartCheck {
 
     /// Whether the node verifies its start, and so keeps asking all nodes, even those that have answered. A
     /// later answer can end the wait in two ways. It can show that the cluster has removed a dead member. Or it
-    /// can lower the vote limit, if a witness has crashed and lost a last entry that was not durable yet.
+    /// can lower the vote limit, if a respondent has crashed and lost a last entry that was not durable yet.
     fn is_verifying(&self) -> bool {
         self.wait_until.is_none() && self.phase != Phase::Done
     }
@@ -336,28 +340,28 @@ impl StartCheck {
         }
         let mut last = EntryId::ZERO;
         let mut index = LogIndex::ZERO;
-        for (id, witness) in self.witnesses.iter() {
-            index = index.max(witness.commit);
-            last = last.max(witness.committed.unwrap_or_default());
-            let is_preferred = self.is_verifying() || now < witness.preferred_until;
-            if is_preferred && self.is_voter(*id, witness) {
-                last = last.max(witness.reached);
+        for (id, respondent) in self.respondents.iter() {
+            index = index.max(respondent.commit);
+            last = last.max(respondent.committed.unwrap_or_default());
+            let is_preferred = self.is_verifying() || now < respondent.preferred_until;
+            if is_preferred && self.is_voter(*id, respondent) {
+                last = last.max(respondent.reached);
             }
         }
         (last, index)
     }
 
-    /// Whether the witness `id` is a voter according to its own log, or according to the most up-to-date log
+    /// Whether the respondent `id` is a voter according to its own log, or according to the most up-to-date log
     /// that this node knows of.
-    fn is_voter(&self, id: NodeId, witness: &Witness) -> bool {
-        let votes = |known: &Configuration| known.is_voter_as(id, witness.incarnation);
-        votes(self.newest()) || votes(&witness.configuration)
+    fn is_voter(&self, id: NodeId, respondent: &Respondent) -> bool {
+        let votes = |known: &Configuration| known.is_voter_as(id, respondent.incarnation);
+        votes(self.newest()) || votes(&respondent.configuration)
     }
 
-    /// Returns the configuration from the most up-to-date log, comparing this node's log and the witnesses'
+    /// Returns the configuration from the most up-to-date log, comparing this node's log and the respondents'
     /// logs.
     fn newest(&self) -> &Configuration {
-        let theirs = self.witnesses.values().map(|it| (it.last, &it.configuration));
+        let theirs = self.respondents.values().map(|it| (it.last, &it.configuration));
         let all = theirs.chain([(self.start_last, &self.start_configuration)]);
         let known = all.filter(|(_, configuration)| !configuration.voters().is_empty());
         known
@@ -385,16 +389,16 @@ impl StartCheck {
             return self
                 .targets()
                 .into_iter()
-                .filter(|id| !self.witnesses.contains(*id) && self.hosts.get(id) != Some(&false))
+                .filter(|id| !self.respondents.contains(*id) && self.hosts.get(id) != Some(&false))
                 .collect();
         }
         let is_missing = |member: &&Member| {
-            let witness = self.witnesses.get(member.id).map(|it| it.incarnation);
+            let respondent = self.respondents.get(member.id).map(|it| it.incarnation);
             let has_answered = match newest.is_voter(member.id) {
-                true => witness.is_some_and(|witness| member.is(member.id, witness)),
+                true => respondent.is_some_and(|respondent| member.is(member.id, respondent)),
                 // A learner can be promoted only after the configuration names its incarnation. So a learner
                 // without a named incarnation cannot be a candidate, and need not answer. For other learners,
-                // any answer of the named incarnation counts, even if the learner is not a witness. A learner
+                // any answer of the named incarnation counts, even if the learner is not a respondent. A learner
                 // that catches up may have such an old log that it looks like a node of another cluster.
                 false => {
                     // On hosts, any answer of the learner's host is enough, because a host has only one replica

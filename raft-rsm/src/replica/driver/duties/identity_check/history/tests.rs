@@ -84,7 +84,7 @@ fn survivor_refuses_snapshot_and_checksum_of_stranger() {
 fn survivor_refuses_stranger_that_adds_it_as_learner() {
     let adding = status(11, &members(&[11, 21], &[30]));
     assert_eq!(survivor().judge(&adding), Relation::NewStranger);
-    assert_eq!(history(&members(&[10, 20], &[30])).judge(&adding), Relation::Witness);
+    assert_eq!(history(&members(&[10, 20], &[30])).judge(&adding), Relation::Respondent);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn follower_that_missed_replacements_accepts_new_leader() {
     for theirs in [members(&[11, 21, 30], &[]), members(&[11, 20], &[3])] {
         let mut history = survivor();
         assert_eq!(history.admit(&heartbeat(11), None), Admission::Unknown);
-        assert_eq!(history.judge(&status(11, &theirs)), Relation::Witness);
+        assert_eq!(history.judge(&status(11, &theirs)), Relation::Respondent);
         assert_eq!(history.admit(&heartbeat(11), None), Admission::Admitted);
     }
 }
@@ -100,11 +100,11 @@ fn follower_that_missed_replacements_accepts_new_leader() {
 #[test]
 fn former_voter_accepts_its_cluster_as_a_learner() {
     let with_known_learner = members(&[40], &[20, 30]);
-    assert_eq!(survivor().judge(&status(40, &with_known_learner)), Relation::Witness);
+    assert_eq!(survivor().judge(&status(40, &with_known_learner)), Relation::Respondent);
     // The leader learns the incarnation of a learner only from its answer.
     for learner in [30, 3] {
         let leader = status(40, &members(&[40], &[learner]));
-        assert_eq!(history(&members(&[30], &[])).judge(&leader), Relation::Witness);
+        assert_eq!(history(&members(&[30], &[])).judge(&leader), Relation::Respondent);
     }
 }
 
@@ -112,14 +112,14 @@ fn former_voter_accepts_its_cluster_as_a_learner() {
 fn repaired_node_accepts_its_cluster_as_a_learner() {
     let mut history = survivor();
     history.has_lost_entries = true;
-    assert_eq!(history.judge(&status(11, &members(&[11, 21], &[30]))), Relation::Witness);
+    assert_eq!(history.judge(&status(11, &members(&[11, 21], &[30]))), Relation::Respondent);
 }
 
 #[test]
 fn removed_voter_vouches_for_its_successors() {
     let mut history = survivor();
     let now = members(&[40, 50], &[3]);
-    assert_eq!(history.judge(&status(20, &now)), Relation::Witness);
+    assert_eq!(history.judge(&status(20, &now)), Relation::Respondent);
     assert_eq!(history.admit(&heartbeat(50), None), Admission::Admitted);
 }
 
@@ -148,6 +148,6 @@ fn leader_hears_member_without_incarnation() {
     let mut history = history(&members(&[10, 2, 30], &[]));
     let response = Message::HeartbeatResponse { round: 1, received: LogIndex::ZERO };
     assert_eq!(history.admit(&from(20, response), None), Admission::Admitted);
-    assert_eq!(history.judge(&status(20, &members(&[1, 20, 3], &[]))), Relation::Witness);
+    assert_eq!(history.judge(&status(20, &members(&[1, 20, 3], &[]))), Relation::Respondent);
     assert_eq!(history.admit(&heartbeat(20), None), Admission::Unknown);
 }

@@ -109,7 +109,7 @@ fn verified_start_forgets_entry_that_its_holder_has_lost() {
 }
 
 #[test]
-fn verified_start_keeps_its_limit_when_a_wiped_node_answers_for_a_witness() {
+fn verified_start_keeps_its_limit_when_a_wiped_node_answers_for_a_respondent() {
     let mut check = check(three(), true);
     answer(&mut check, at(20, &three(), 9, entry(2, 9)));
     answer(&mut check, at(30, &three(), 5, entry(1, 5)));

@@ -22,7 +22,7 @@ const CAREFUL_TIMEOUTS: u32 = 3;
 const WAITS_FOR: Duration = Duration::from_millis(800);
 
 /// The other members, which may know what the watched node has forgotten, and their answers so far.
-pub(super) struct Witnesses {
+pub(super) struct Respondents {
     members: BTreeSet<NodeId>,
     /// Whether the node might believe that it is the only voter. Such a node could elect itself without
     /// sending a packet, so dropping its packets is not enough. The operator must stop the node while it
@@ -39,7 +39,7 @@ pub(super) struct Witnesses {
     are_too_late: bool,
 }
 
-impl Witnesses {
+impl Respondents {
     pub(super) fn restart(&mut self, now: Duration) {
         self.answered = BTreeSet::new();
         self.has_failed_call = false;
@@ -73,7 +73,7 @@ impl AnyCluster {
     /// rolled back.
     pub(crate) fn watch_old_copy(&self, id: NodeId, members: &Configuration, may_lead_alone: bool) {
         let timeout = self.nodes()[&id].setup.options.core.election_timeout;
-        let witnesses = Witnesses {
+        let respondents = Respondents {
             members: members
                 .members()
                 .iter()
@@ -88,7 +88,7 @@ impl AnyCluster {
             careful_for: timeout * CAREFUL_TIMEOUTS,
             are_too_late: false,
         };
-        self.ports().old_copies.insert(id, witnesses);
+        self.ports().old_copies.insert(id, respondents);
     }
 
     pub(crate) fn stop_watching(&self, id: NodeId) {
@@ -99,7 +99,7 @@ impl AnyCluster {
     /// The simulator usually keeps such a node harmless by dropping its packets. That is not enough if the
     /// node is the only voter, which `votes_alone` indicates. The node then elects itself without a packet,
     /// so it must be restarted before its vote limit expires.
-    pub(crate) fn lacks_witnesses(&self, id: NodeId, votes_alone: bool) -> bool {
+    pub(crate) fn lacks_respondents(&self, id: NodeId, votes_alone: bool) -> bool {
         self.ports().old_copies.get(&id).is_some_and(|all| {
             let is_late = all.is_one_silent() && !all.is_waited_for(self.now());
             let loses_limit = all.first_answer_at.is_some() && !all.is_careful(self.now());

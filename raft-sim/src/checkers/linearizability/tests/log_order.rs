@@ -5,7 +5,7 @@
 use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::*;
-use crate::checkers::linearizability::witness::{find, is_linearization};
+use crate::checkers::linearizability::log_order::{find, is_linearization};
 use crate::event::{Digest, Event};
 use crate::random::Random;
 
@@ -196,7 +196,7 @@ fn busy(seed: u64, operations: usize, unknown: f64, wrong: f64) -> Run {
 }
 
 #[test]
-fn witness_explains_answers_of_correct_run() {
+fn log_order_explains_answers_of_correct_run() {
     for seed in 0..3_000 {
         let run = busy(seed, 40, 0.2, 0.0);
         assert!(run.is_explained(), "seed {seed}: {:#?}", run.history.operations());
@@ -204,7 +204,7 @@ fn witness_explains_answers_of_correct_run() {
 }
 
 #[test]
-fn search_accepts_each_history_accepted_by_witness() {
+fn search_accepts_each_history_accepted_by_log_order() {
     let mut taken = 0;
     let mut refused = 0;
     let mut wrong = 0;
@@ -226,7 +226,7 @@ fn search_accepts_each_history_accepted_by_witness() {
 }
 
 #[test]
-fn witness_decides_history_with_many_unknown_commands() {
+fn log_order_decides_history_with_many_unknown_commands() {
     let run = busy(1, 2_000, 0.5, 0.0);
     let decide = |applications| check_with(&Number, &run.history, &applications, 100);
     assert!(matches!(decide(Applications::default()), Verdict::Undecided(_)));
@@ -246,7 +246,7 @@ fn undecided_tells_whether_applied_order_was_refuted() {
 }
 
 #[test]
-fn witness_refuses_read_of_overwritten_value() {
+fn log_order_refuses_read_of_overwritten_value() {
     for (told, is_right) in [(1, true), (0, false)] {
         let mut run = Run::default();
         let id = run.begin(Ask::Set(1));
@@ -258,7 +258,7 @@ fn witness_refuses_read_of_overwritten_value() {
 }
 
 #[test]
-fn witness_refuses_read_of_value_written_later() {
+fn log_order_refuses_read_of_value_written_later() {
     for (is_called_before, is_right) in [(true, true), (false, false)] {
         let mut run = Run::default();
         let early = is_called_before.then(|| run.begin(Ask::Set(1)));
@@ -271,7 +271,7 @@ fn witness_refuses_read_of_value_written_later() {
 }
 
 #[test]
-fn witness_refuses_read_older_than_earlier_read() {
+fn log_order_refuses_read_older_than_earlier_read() {
     for (told, is_right) in [([0, 1], true), ([1, 1], true), ([1, 0], false)] {
         let mut run = Run::default();
         let id = run.begin(Ask::Set(1));
@@ -285,7 +285,7 @@ fn witness_refuses_read_older_than_earlier_read() {
 }
 
 #[test]
-fn witness_matches_equal_command_answered_first() {
+fn log_order_matches_equal_command_answered_first() {
     let mut run = Run::default();
     let first = run.begin(Ask::Set(1));
     let second = run.begin(Ask::Set(1));
@@ -301,7 +301,7 @@ fn witness_matches_equal_command_answered_first() {
 }
 
 #[test]
-fn witness_matches_equal_command_with_right_answer() {
+fn log_order_matches_equal_command_with_right_answer() {
     let mut run = Run::default();
     let first = run.begin(Ask::Add(1));
     let second = run.begin(Ask::Add(1));
@@ -312,7 +312,7 @@ fn witness_matches_equal_command_with_right_answer() {
 }
 
 #[test]
-fn witness_matches_answered_command_before_unknown_one() {
+fn log_order_matches_answered_command_before_unknown_one() {
     let mut run = Run::default();
     let unknown = run.begin(Ask::Add(1));
     run.end(unknown, Ended::Maybe);
@@ -324,7 +324,7 @@ fn witness_matches_answered_command_before_unknown_one() {
 }
 
 #[test]
-fn witness_accepts_unknown_command_only_after_its_call() {
+fn log_order_accepts_unknown_command_only_after_its_call() {
     for (is_called_before, is_right) in [(true, true), (false, false)] {
         let mut run = Run::default();
         let give_up = |run: &mut Run| {
@@ -345,7 +345,7 @@ fn witness_accepts_unknown_command_only_after_its_call() {
 }
 
 #[test]
-fn witness_refuses_answered_command_not_applied() {
+fn log_order_refuses_answered_command_not_applied() {
     let mut run = Run::default();
     run.whole(Ask::Set(0), None);
     assert!(!run.is_explained());
