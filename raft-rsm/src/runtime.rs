@@ -140,6 +140,14 @@ pub(crate) async fn within<F: Future>(
     }
 }
 
+/// After the end of its runtime, each call of a client fails at once. A task that repeats failed calls must still
+/// yield, because tokio cannot drop a running task, and its shutdown would never end.
+pub(crate) async fn yield_if_ended(runtime: &dyn Runtime) {
+    if runtime.has_ended() {
+        yield_now().await;
+    }
+}
+
 /// Lets the runtime run the other tasks that are ready.
 pub(crate) async fn yield_now() {
     let mut has_yielded = false;

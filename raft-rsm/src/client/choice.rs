@@ -27,7 +27,7 @@ use super::route::{Route, jitter};
 use super::router::{Router, store_members};
 use super::search::REFUSED_FOR_MAX;
 use crate::codec::protocol;
-use crate::runtime::within;
+use crate::runtime::{within, yield_if_ended};
 use crate::sync::lock;
 use crate::transport::request::{identify, status_of};
 use crate::{ClusterId, Status};
@@ -87,7 +87,7 @@ impl Router {
                 Ok(cluster) => return Ok(cluster),
                 Err(tally) => tally,
             };
-            self.check_runtime()?;
+            self.check_runtime().await?;
             let now = self.runtime.now();
             // If the deadline has cut this round short, its answers are incomplete. So the client keeps the
             // error text of the previous round, if there was one.
@@ -167,6 +167,7 @@ impl Router {
         node: Option<NodeId>,
         timeout: Duration,
     ) -> Result<Duration, ClientError> {
+        yield_if_ended(&*self.runtime).await;
         if self.settled().is_some() {
             return Ok(timeout);
         }

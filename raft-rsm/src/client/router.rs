@@ -18,7 +18,7 @@ use super::search::{Search, Step};
 use super::service::ServiceCalls;
 use super::throttle::{Class, Permit, Throttle, Throttles};
 use super::{Answered, ClientError, ClientOptions};
-use crate::runtime::within;
+use crate::runtime::{within, yield_if_ended};
 use crate::sync::{OnDrop, lock};
 use crate::transport::Connector;
 use crate::transport::request::status_of;
@@ -133,7 +133,8 @@ impl Router {
     }
 
     /// Fails if the runtime has ended. No retry can succeed then, because no task would carry the request.
-    pub(super) fn check_runtime(&self) -> Result<(), ClientError> {
+    pub(super) async fn check_runtime(&self) -> Result<(), ClientError> {
+        yield_if_ended(&*self.runtime).await;
         if self.runtime.has_ended() {
             let reason = "the runtime of this client has shut down".to_owned();
             return Err(ClientError::Unavailable { reason });
@@ -320,7 +321,7 @@ impl Router {
             step = match step {
                 Step::Done(response) => return Ok(response),
                 Step::Call => {
-                    self.check_runtime()?;
+                    self.check_runtime().await?;
                     if permit.is_none() {
                         permit = self.await_permit(search, ends_at, busy_pauses).await?;
                     }

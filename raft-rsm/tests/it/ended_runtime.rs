@@ -55,6 +55,27 @@ fn clients_return_errors_after_their_runtime_has_ended() {
     }
 }
 
+/// Otherwise a task that repeats failed calls would keep tokio from shutting down.
+#[test]
+fn clients_yield_after_their_runtime_has_ended() {
+    let cluster: Cluster = test_support::free_members(1).parse().unwrap();
+    for id in [None, Some(ClusterId(7))] {
+        let tokio = new_tokio();
+        let options = ConnectOptions::new(&cluster).cluster_id(id).tokio(tokio.handle().clone());
+        let client = options.connect::<Counter>();
+        let hosts = options.connect_hosts();
+        drop(tokio);
+
+        assert!(client.propose(&1).now_or_never().is_none());
+        assert!(client.session().propose(&1).now_or_never().is_none());
+        assert!(client.subscribe(&()).next().now_or_never().is_none());
+        assert!(client.status(NodeId(1)).now_or_never().is_none());
+        assert!(hosts.describe(NodeId(1), GroupId(1)).now_or_never().is_none());
+        assert!(hosts.destroy(GroupId(1)).now_or_never().is_none());
+        assert!(hosts.group::<Counter>(GroupId(1)).query(&()).now_or_never().is_none());
+    }
+}
+
 /// Answers each command with whether it has found a tokio runtime.
 #[derive(Default)]
 struct FindsTokio<const NEVER_BLOCKS: bool>;

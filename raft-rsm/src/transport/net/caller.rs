@@ -17,7 +17,7 @@ use super::context::Context;
 use super::dial::{DialError, Dialled, dial};
 use super::handshake::{Hello, Refusal};
 use crate::codec::refusal::{BUSY, CONNECTOR_STOPS, DENIED, NO_SOCKET};
-use crate::runtime::within;
+use crate::runtime::{within, yield_if_ended};
 use crate::sync::lock;
 use crate::transport::CallError;
 use crate::{Addresses, Cluster, ClusterId, Identity};
@@ -199,6 +199,7 @@ impl Caller {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
+        yield_if_ended(&*self.context.runtime).await;
         let not_sent = |reason| CallError::NotSent { to, reason };
         let mut call = self.begin(to, request).map_err(not_sent)?;
         // The deadline includes the time for dialling.
