@@ -141,9 +141,25 @@ impl Nemesis {
             while !nemesis.has_recovered(&before) {
                 nemesis.cluster.sleep(POLL_INTERVAL).await;
             }
+            let life = nemesis.cluster.life(node).filter(|_| nemesis.verifies_start(node));
+            nemesis.operator().verified_lives.extend(life.map(|life| (node, life)));
             nemesis.verify_start(node, false);
         };
         cluster.executor().spawn(WORLD, "operator", task.boxed());
+    }
+
+    /// Suppose that a node has all its entries again, but a member loses its disk before it has verified the node's
+    /// start. The node then waits for ever, so the operator restarts it without the option, as its status advises.
+    pub(super) fn end_needless_verification(&self) {
+        let lives = self.operator().verified_lives.clone();
+        for (node, life) in lives {
+            let waits = self.cluster.status(node).is_some_and(|it| it.waits_for.is_some());
+            if waits && self.cluster.life(node) == Some(life) {
+                self.cluster.count("verifications that the operator ends");
+                self.cluster.crash(node, Crash::Killed);
+                self.start(node);
+            }
+        }
     }
 
     /// Whether the node has recovered from its rollback. Its disk must again hold the entries that it had in

@@ -40,6 +40,8 @@ pub(super) struct Operator {
     /// The nodes that lost their disks and have not regained their earlier role yet. The flag is
     /// true for a former voter.
     pub(super) wiped: BTreeSet<(NodeId, bool)>,
+    /// The nodes that have recovered from an old copy, each with its last life that has the option `verify_start`.
+    pub(super) verified_lives: BTreeSet<(NodeId, u64)>,
     /// The incarnations that leaders have chosen for new members, and that the operator may have to correct.
     /// If a request adds a member without an incarnation, the leader takes the incarnation of whichever
     /// process answers as that member. This can be the wrong one, because that process may be running without
@@ -284,7 +286,10 @@ impl Nemesis {
     /// Requests the next membership change that the node needs to regain its role, if there is a
     /// leader. Returns true when no change is left to request.
     async fn try_to_readmit(&self, id: NodeId, as_voter: bool) -> bool {
-        let Some((_, replica)) = self.leading() else { return false };
+        let Some((_, replica)) = self.leading() else {
+            self.end_needless_verification();
+            return false;
+        };
         let leader = replica.status();
         let configuration = leader.configuration;
         let is_committed = leader.commit == leader.last.index && !configuration.is_joint();

@@ -219,3 +219,8 @@ fn swarm_of_seeds_320_to_329_has_no_violation() {
 fn snapshot_is_repeated_soon_after_a_briefly_full_disk() {
     subject().run(9_112_586, &Bounds::default(), None).unwrap();
 }
+
+#[test]
+fn operator_ends_a_verification_that_awaits_a_wiped_voter() {
+    subject().run(15_002_798, &Bounds::default(), None).unwrap();
+}
