@@ -205,11 +205,11 @@ impl Download {
                 Err(error @ ClientError::Unavailable { .. }) => {
                     let now = runtime.now();
                     let first_failure = *failed_at.get_or_insert(now);
-                    if now.saturating_sub(first_failure) >= options.deadline || runtime.has_ended()
-                    {
+                    let left = options.deadline.saturating_sub(now.saturating_sub(first_failure));
+                    if left.is_zero() || runtime.has_ended() {
                         return Err(error);
                     }
-                    runtime.sleep(options.backoff_max.min(options.deadline)).await;
+                    runtime.sleep(options.backoff_max.min(left)).await;
                 }
                 read => return read,
             }

@@ -199,7 +199,7 @@ impl Router {
     /// Returns the result of a round that is newer than round number `seen`. Runs a new round if no such
     /// result is available.
     async fn shared_round(&self, seen: &mut u64, ends_at: Duration) -> Choice {
-        let left = ends_at.saturating_sub(self.runtime.now());
+        let left = self.time_until(ends_at);
         let Some(mut undecided) = within(&*self.runtime, left, self.rounds.undecided.lock()).await
         else {
             return Err(self.tally());
@@ -239,7 +239,7 @@ impl Router {
         self.rounds.has_asked_members.store(false, Ordering::Release);
         self.stay_in(chosen, current, disagreement);
         if self.has_plain_addresses {
-            let left = ends_at.saturating_sub(self.runtime.now());
+            let left = self.time_until(ends_at);
             // An error is ignored. If a node later names a leader that the client does not know, the operation
             // asks for the members again.
             let _ = self.ask_for_members(left.min(self.call_timeout())).await;
@@ -284,6 +284,7 @@ impl Router {
                 Either::Left((Some((place, answer)), _)) => {
                     if let (Ok(identity), None) = (&answer, first) {
                         first = Some(*identity);
+                        let wait = wait.min(self.time_until(ends_at));
                         waited.set(self.runtime.sleep(wait).right_future());
                         members.set(self.members_of(identity.node, wait).right_future());
                     }

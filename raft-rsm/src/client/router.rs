@@ -309,10 +309,9 @@ impl Router {
             let now = self.runtime.now();
             search.next(outcome, now, &mut lock(&self.cache))
         };
-        // The remaining time when the latest call began.
-        let mut left = ends_at.saturating_sub(self.runtime.now());
+        let elapsed = plan.deadline.saturating_sub(self.time_until(ends_at));
         // The operation counts its own timeouts too, because fast answers to others reset the shared count.
-        let mut timeouts = u32::from(self.is_timeout(&plan, plan.deadline.saturating_sub(left)));
+        let mut timeouts = u32::from(self.is_timeout(&plan, elapsed));
         let mut busy_pauses = 0;
         let mut permit = None;
         let mut step = first.map_or(Ok(Step::Call), |outcome| next(search, outcome))?;
@@ -329,7 +328,7 @@ impl Router {
                         search.use_cluster(self.cluster(ends_at).await?)?;
                     }
                     let now = self.runtime.now();
-                    left = ends_at.saturating_sub(now);
+                    let left = ends_at.saturating_sub(now);
                     if left.is_zero() {
                         let disagreement =
                             if search.was_attempted() { None } else { self.start_over() };
@@ -352,11 +351,11 @@ impl Router {
                     next(search, outcome)?
                 }
                 Step::LearnAddress(leader) => {
-                    self.learn_from(node, left).await;
+                    self.learn_from(node, ends_at).await;
                     let has_address = self.connector.nodes().contains(&leader);
                     search.learned(leader, has_address, self.members())?
                 }
-                Step::AwaitRoom => search.waited(self.await_room(node, &plan, left).await)?,
+                Step::AwaitRoom => search.waited(self.await_room(node, &plan, ends_at).await)?,
                 Step::Pause { length, to_ask, calls_all, was_busy } => {
                     let pause = self.pause(search, length, to_ask, calls_all, ends_at);
                     match plan.class.filter(|_| was_busy).map(|class| self.throttles.of(class)) {
@@ -375,6 +374,10 @@ impl Router {
         }
     }
 
+    pub(super) fn time_until(&self, ends_at: Duration) -> Duration {
+        ends_at.saturating_sub(self.runtime.now())
+    }
+
     fn is_timeout(&self, plan: &Plan, took: Duration) -> bool {
         let wait = plan.call_timeout.saturating_sub(self.options.call_timeout);
         self.extension.is_timeout(took.saturating_sub(wait))
@@ -389,13 +392,13 @@ impl Router {
         calls_all: bool,
         ends_at: Duration,
     ) {
-        let left = ends_at.saturating_sub(self.runtime.now());
         if let Some(to_ask) = to_ask {
-            self.learn_from(to_ask, left).await;
+            self.learn_from(to_ask, ends_at).await;
         }
         // Another operation may have learned of new nodes, so the list is read again.
         search.use_nodes(if calls_all { self.connector.nodes() } else { self.members() });
-        self.runtime.sleep(jitter(length, self.runtime.random()).min(left)).await;
+        let length = jitter(length, self.runtime.random());
+        self.runtime.sleep(length.min(self.time_until(ends_at))).await;
     }
 
     /// Waits until the operation's throttle lets it call. Returns `None` if the operation needs no permit.
@@ -425,20 +428,20 @@ impl Router {
         Ok(Some(permit))
     }
 
-    /// Waits until the connector has room for another request to `node`. `left` is the time until the
-    /// operation's deadline. Returns `false` if the operation should try another node.
-    async fn await_room(&self, node: NodeId, plan: &Plan, left: Duration) -> bool {
+    /// Waits until the connector has room for another request to `node`. Returns `false` if the operation should
+    /// try another node.
+    async fn await_room(&self, node: NodeId, plan: &Plan, ends_at: Duration) -> bool {
         let Some(room) = self.connector.await_room(node) else { return false };
         // The wait ends before the deadline, while there is still time for an answer. Otherwise, under a
         // lasting overload, each operation would send its request just before its deadline. The answer would
         // arrive too late, and the cluster's work would be wasted. An operation that still cannot send when
         // the wait ends sleeps until its deadline, and fails without sending.
         let for_answer = plan.call_timeout.min(plan.deadline / 2);
-        let wait = left.saturating_sub(for_answer);
+        let wait = self.time_until(ends_at).saturating_sub(for_answer);
         if let Some(has_room) = within(&*self.runtime, wait, room).await {
             return has_room;
         }
-        self.runtime.sleep(left - wait).await;
+        self.runtime.sleep(self.time_until(ends_at)).await;
         true
     }
 
@@ -464,12 +467,13 @@ impl Router {
 
     /// Asks `node` for the members and their addresses, unless another operation asked a moment
     /// ago.
-    async fn learn_from(&self, node: NodeId, left: Duration) {
+    async fn learn_from(&self, node: NodeId, ends_at: Duration) {
         let ClientOptions { backoff_min, backoff_max, call_timeout, .. } = self.options;
-        if lock(&self.cache).may_learn(self.runtime.now(), backoff_min) {
+        let now = self.runtime.now();
+        if now < ends_at && lock(&self.cache).may_learn(now, backoff_min) {
             let wait = backoff_max.max(LEARN_WAIT_MIN);
             let timeout = wait.min(call_timeout).saturating_add(self.extension.get());
-            self.learning(node, left.min(timeout)).await;
+            self.learning(node, timeout.min(ends_at - now)).await;
         }
     }
 

@@ -78,6 +78,45 @@ fn change_waits_for_its_turn_unless_it_names_a_target() {
     assert_eq!(change_after(1, MembershipChange::To(Configuration::default())), refused);
 }
 
+/// Nodes that refuse each command after 900 ms, and never tell their members.
+struct SlowRefusal(Arc<dyn Runtime>, fn() -> Failure);
+
+#[async_trait::async_trait]
+impl Connector for SlowRefusal {
+    async fn call(&self, to: NodeId, request: Bytes, limit: Duration) -> Result<Bytes, CallError> {
+        let (kind, _) = protocol::decode_request(&request).expect("a request");
+        if kind == Kind::Status {
+            self.0.sleep(limit).await;
+            return Err(CallError::MaybeSent { to, reason: "timeout".to_owned() });
+        }
+        self.0.sleep(limit.min(Duration::from_millis(900))).await;
+        Ok(protocol::encode_response::<()>(Err(self.1())))
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        NODES.to_vec()
+    }
+}
+
+#[test]
+fn waits_between_calls_end_at_the_deadline() {
+    let refusals: [fn() -> Failure; 3] = [
+        || Failure::SessionsFull,
+        || Failure::NotLeader { leader: None },
+        || Failure::NotLeader { leader: Some(LEADER) },
+    ];
+    for refusal in refusals {
+        for deadline in (1..100).map(|tenths| Duration::from_millis(100 * tenths)) {
+            let runtime = clock();
+            let connector = Arc::new(SlowRefusal(Arc::clone(&runtime), refusal));
+            let options = ClientOptions { deadline, ..ClientOptions::default() };
+            let client = Client::<()>::new(connector, Arc::clone(&runtime), options);
+            let error = crate::block_on(client.propose(&())).unwrap_err();
+            assert_eq!(runtime.now(), deadline, "{error}");
+        }
+    }
+}
+
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 /// A cluster whose only member and leader is node 9. The client is given the nodes 1 to 3, which

@@ -396,8 +396,9 @@ impl HostClient {
                 Err(GroupError::Unavailable(_)) if self.may_wait_until(ends_at) => {}
                 result => return result,
             }
+            let left = ends_at.saturating_sub(self.runtime.now());
             self.runtime
-                .sleep(crate::client::jitter(pause.min(deadline), self.runtime.random()))
+                .sleep(crate::client::jitter(pause.min(deadline), self.runtime.random()).min(left))
                 .await;
             pause = pause.saturating_mul(2).min(backoff_max);
         }
