@@ -152,9 +152,15 @@ impl Driver {
                 (Duration::ZERO, options.queries_pending_max, options.queries_pending_bytes_max)
             }
         };
+        // A query that waits for a change counts too, because any command may wake it.
+        let other = match call {
+            Call::Apply => (self.callers.pending().queries.count > 0).then_some(Call::Query),
+            Call::Query => (self.backlog() > 0).then_some(Call::Apply),
+        };
         Conditions {
             now: self.state.now,
             pace: self.meter.capacity(call).pace(),
+            other_pace: other.map_or(Duration::ZERO, |other| self.meter.capacity(other).pace()),
             delay,
             request_timeout: options.request_timeout,
             pending_max: Load { count, bytes },
@@ -221,15 +227,15 @@ impl Driver {
         proposal.respond.fail(ProposeError::Busy);
     }
 
-    fn refuse_late_commands(&mut self) {
-        let now = self.state.now;
-        while let Some(late) = self.pressure().commands.take_late(now) {
+    fn refuse_late_commands(&mut self, conditions: &Conditions) {
+        while let Some(late) = self.pressure().commands.take_late(conditions) {
             self.refuse_command(late);
         }
     }
 
     fn release_commands(&mut self) {
-        self.refuse_late_commands();
+        let conditions = self.conditions(Call::Apply);
+        self.refuse_late_commands(&conditions);
         let room = self.room_for_commands(self.held_commands());
         self.append_held(room);
     }
@@ -263,14 +269,15 @@ impl Driver {
     }
 
     fn append_held(&mut self, count: usize) {
-        if self.duties.hold(&self.state).is_some() {
+        if count == 0 || self.duties.hold(&self.state).is_some() {
             return;
         }
         let last = self.state.node.last().index;
+        let conditions = self.conditions(Call::Apply);
         for _ in 0..count {
             let Some(proposal) = self.pressure().commands.release() else { break };
             self.append(proposal);
-            self.refuse_late_commands();
+            self.refuse_late_commands(&conditions);
         }
         self.time_commit_after(last);
     }
@@ -349,10 +356,10 @@ impl Driver {
     }
 
     fn release_queries(&mut self) {
-        let now = self.state.now;
-        while let Some(late) = self.pressure().queries.take_late(now) {
+        let conditions = self.conditions(Call::Query);
+        while let Some(late) = self.pressure().queries.take_late(&conditions) {
             // At its deadline, a query times out like any other.
-            if now < late.deadline {
+            if conditions.now < late.deadline {
                 self.refuse_query(late);
             }
         }

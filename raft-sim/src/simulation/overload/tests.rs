@@ -182,6 +182,24 @@ fn slow_queries_do_not_starve_commands() {
 }
 
 #[test]
+fn forwarded_commands_beside_slow_queries_leave_no_doubt() {
+    scenario(|cluster, load| async move {
+        cluster.executor().set_costs(Some(Costs { query: 8 * COST, ..COSTS }));
+        let writer = load.during(&[Path::Forwarded], COST / 2, cluster.sleep(20 * SECOND));
+        load.during(&[Path::Query], COST, writer).await;
+        assert!(load.commands(Outcome::Answered, START) >= 20);
+        assert_eq!(load.commands(Outcome::InDoubt, START), 0);
+    });
+}
+
+#[test]
+fn commands_and_queries_make_progress_within_a_short_request_timeout() {
+    for seed in [16_000_427, 16_001_106] {
+        run_seed(seed, |_| ()).unwrap();
+    }
+}
+
+#[test]
 fn commands_in_batches_of_one_get_their_share_beside_queries() {
     let story = |cluster: Cluster<Tally>| async move {
         let cost = COST * 2 / 5;

@@ -52,12 +52,14 @@ pub(crate) struct Ticket {
     pub(crate) bytes: usize,
 }
 
-/// The state of the node when a request arrives.
+/// The state of the node when a request arrives or waits.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Conditions {
     pub(crate) now: Duration,
     /// The mean time of the machine for one request, or zero if it is not known.
     pub(crate) pace: Duration,
+    /// The same for the other kind of requests, commands or queries, or zero if none of them is pending.
+    pub(crate) other_pace: Duration,
     /// The usual time from the release of a request until the machine can begin it.
     pub(crate) delay: Duration,
     pub(crate) request_timeout: Duration,
@@ -67,9 +69,12 @@ pub(crate) struct Conditions {
 
 impl Conditions {
     fn wait_max(&self, patience: Patience) -> Duration {
+        // A released request may wait behind two commands and two queries, because no window is smaller.
+        let work = self.delay.saturating_add(self.pace).saturating_add(self.other_pace);
         let for_answer =
-            ANSWER_TIME.saturating_add(self.delay.saturating_add(self.pace).saturating_mul(2));
-        let in_time = self.request_timeout - for_answer.min(self.request_timeout / 2);
+            ANSWER_TIME.min(self.request_timeout / 2).saturating_add(work.saturating_mul(2));
+        // A request that could not wait at all would never get its turn beside local ones.
+        let in_time = self.request_timeout.saturating_sub(for_answer).max(self.request_timeout / 4);
         match patience {
             Patience::Client => CLIENT_WAIT_MAX.min(in_time),
             Patience::Forwarded => in_time,
@@ -80,9 +85,7 @@ impl Conditions {
 
 struct Waiting<T> {
     request: T,
-    source: Source,
-    bytes: usize,
-    until: Duration,
+    ticket: Ticket,
 }
 
 struct Queue<T> {
@@ -98,15 +101,15 @@ impl<T> Queue<T> {
     }
 
     fn push(&mut self, waiting: Waiting<T>) {
-        *self.sources.entry(waiting.source).or_default() += 1;
-        self.bytes += waiting.bytes;
+        *self.sources.entry(waiting.ticket.source).or_default() += 1;
+        self.bytes += waiting.ticket.bytes;
         self.waiting.push_back(waiting);
     }
 
     fn pop(&mut self) -> Option<Waiting<T>> {
         let first = self.waiting.pop_front()?;
-        self.bytes -= first.bytes;
-        if let Entry::Occupied(mut count) = self.sources.entry(first.source) {
+        self.bytes -= first.ticket.bytes;
+        if let Entry::Occupied(mut count) = self.sources.entry(first.ticket.source) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();
@@ -115,8 +118,11 @@ impl<T> Queue<T> {
         Some(first)
     }
 
-    fn pop_late(&mut self, now: Duration) -> Option<T> {
-        self.waiting.front().filter(|first| first.until <= now)?;
+    fn pop_late(&mut self, conditions: &Conditions) -> Option<T> {
+        let Ticket { arrived_at, patience, .. } = self.waiting.front()?.ticket;
+        if conditions.now < arrived_at.saturating_add(conditions.wait_max(patience)) {
+            return None;
+        }
         self.pop().map(|late| late.request)
     }
 
@@ -161,7 +167,7 @@ impl<T> Throttle<T> {
         ticket: Ticket,
         conditions: &Conditions,
     ) -> Option<T> {
-        let Ticket { patience, source, arrived_at, bytes } = ticket;
+        let Ticket { patience, source, bytes, .. } = ticket;
         let (may_wait, queue) = match patience {
             Patience::Client => (self.takes_client(source, conditions), &mut self.clients),
             Patience::Forwarded | Patience::Local => {
@@ -172,8 +178,7 @@ impl<T> Throttle<T> {
         if !may_wait || load.is_full(bytes, conditions.pending_max) {
             return Some(request);
         }
-        let until = arrived_at.saturating_add(conditions.wait_max(patience));
-        queue.push(Waiting { request, source, bytes, until });
+        queue.push(Waiting { request, ticket });
         None
     }
 
@@ -211,10 +216,10 @@ impl<T> Throttle<T> {
     }
 
     /// Returns a request that has waited too long, and must be refused.
-    pub(crate) fn take_late(&mut self, now: Duration) -> Option<T> {
-        let late = self.others.pop_late(now);
+    pub(crate) fn take_late(&mut self, conditions: &Conditions) -> Option<T> {
+        let late = self.others.pop_late(conditions);
         self.is_lasting |= late.is_some();
-        late.or_else(|| self.clients.pop_late(now))
+        late.or_else(|| self.clients.pop_late(conditions))
     }
 
     pub(crate) fn retain(&mut self, keeps: impl Fn(&T) -> bool) {
@@ -236,6 +241,17 @@ mod tests {
     use super::*;
     use crate::replica::driver::fixtures::{MS, SECOND};
 
+    fn conditions_at(now: Duration) -> Conditions {
+        Conditions {
+            now,
+            pace: 100 * MS,
+            other_pace: Duration::ZERO,
+            delay: Duration::ZERO,
+            request_timeout: 10 * SECOND,
+            pending_max: Load { count: 1000, bytes: 5000 },
+        }
+    }
+
     /// Offers requests to a machine that needs 100 ms for each. Returns how many of them may wait.
     fn offer(
         throttle: &mut Throttle<usize>,
@@ -244,13 +260,7 @@ mod tests {
         count: usize,
         now: Duration,
     ) -> usize {
-        let conditions = Conditions {
-            now,
-            pace: 100 * MS,
-            delay: Duration::ZERO,
-            request_timeout: 10 * SECOND,
-            pending_max: Load { count: 1000, bytes: 5000 },
-        };
+        let conditions = conditions_at(now);
         let ticket =
             Ticket { patience, source: Source::Connection(connection), arrived_at: now, bytes: 10 };
         (0..count).filter(|_| throttle.hold(connection, ticket, &conditions).is_none()).count()
@@ -290,6 +300,15 @@ mod tests {
     }
 
     #[test]
+    fn slow_queries_shorten_the_wait_of_a_command_that_is_already_held() {
+        let mut throttle = Throttle::default();
+        offer(&mut throttle, Patience::Forwarded, 1, 1, Duration::ZERO);
+        let conditions = conditions_at(8 * SECOND);
+        assert_eq!(throttle.take_late(&conditions), None);
+        assert_eq!(throttle.take_late(&Conditions { other_pace: SECOND, ..conditions }), Some(1));
+    }
+
+    #[test]
     fn refusal_comes_before_the_caller_gives_up() {
         for (patience, millis) in
             [(Patience::Client, 500), (Patience::Forwarded, 9500), (Patience::Local, 10_000)]
@@ -297,7 +316,7 @@ mod tests {
             let mut throttle = Throttle::default();
             offer(&mut throttle, patience, 1, 1, Duration::ZERO);
             assert_eq!(
-                [millis - 1, millis].map(|now| throttle.take_late(now * MS)),
+                [millis - 1, millis].map(|now| throttle.take_late(&conditions_at(now * MS))),
                 [None, Some(1)]
             );
         }
