@@ -11,10 +11,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use raft_core::NodeId;
 
 use super::{Healer, TICK};
+use crate::runtime::within;
 
 /// The number of replicas whose configurations decide on the addresses.
 const SAMPLE_MAX: usize = 256;
@@ -34,18 +36,30 @@ struct Pin {
 
 impl Healer {
     pub(super) async fn pin_hosts(&self) {
-        let mut pins = BTreeMap::<NodeId, Pin>::new();
+        // A pin is `None` while its update runs. The updates are independent, so a silent host delays no other.
+        let mut pins = BTreeMap::<NodeId, Option<Pin>>::new();
+        let mut updates = FuturesUnordered::new();
         loop {
             let mut addresses = self.groups.parts.log.usual_addresses(SAMPLE_MAX);
             addresses.remove(&self.host());
-            addresses.keys().for_each(|host| _ = pins.entry(*host).or_default());
+            addresses.keys().for_each(|host| _ = pins.entry(*host).or_insert(Some(Pin::default())));
             let sample_at = self.runtime.now().saturating_add(SAMPLE_EACH);
             while self.runtime.now() < sample_at {
-                let updates = pins
-                    .iter_mut()
-                    .map(|(host, pin)| self.update_pin(*host, addresses.get(host), pin));
-                join_all(updates).await;
-                self.runtime.sleep(TICK).await;
+                for (&host, pin) in &mut pins {
+                    let Some(mut pin) = pin.take() else { continue };
+                    let address = addresses.get(&host).cloned();
+                    updates.push(async move {
+                        self.update_pin(host, address.as_ref(), &mut pin).await;
+                        (host, pin)
+                    });
+                }
+                let results = async {
+                    while let Some((host, pin)) = updates.next().await {
+                        pins.insert(host, Some(pin));
+                    }
+                    std::future::pending::<()>().await;
+                };
+                within(&*self.runtime, TICK, results).await;
             }
         }
     }

@@ -36,6 +36,26 @@ fn hosts_can_be_wiped_in_turn_once_each_is_ready() {
 }
 
 #[test]
+fn silent_host_does_not_delay_the_contact_with_a_wiped_one() {
+    with_groups(3, 1, |world, _| {
+        Box::pin(async move {
+            let without_contact = || world.host(NodeId(3)).unwrap().status().without_contact;
+            for tenths in [4, 7, 10] {
+                world.sleep(5 * SECOND).await;
+                world.isolate(TWO);
+                world.sleep(SECOND * tenths / 10).await;
+                world.crash(ONE, Crash::Killed);
+                world.wipe(ONE);
+                world.sleep(SECOND).await;
+                assert_eq!(without_contact(), [TWO]);
+                world.network.heal();
+                world.until(20 * SECOND, || world.check()).await;
+            }
+        })
+    });
+}
+
+#[test]
 fn host_without_a_majority_creates_nothing_and_says_so() {
     with_groups(3, 2, |world, _| {
         Box::pin(async move {
