@@ -17,7 +17,7 @@ const STACK_BYTES: usize = 8 << 20;
 
 /// The reader allocates a block of this size, which is freed after its thread has ended. Only such a `free` makes
 /// glibc return the thread's arena to the system. Otherwise each snapshot could leave a copy of the state behind, in
-/// another arena. A smaller block has no effect, and one of twice the size lies outside the arena.
+/// another arena. A smaller block has no effect, and one of twice the size can lie outside the arena.
 const TRIM_BYTES: usize = 64 * 1024;
 
 type Reader<'r> = Box<dyn FnOnce(&mut dyn Read) + Send + 'r>;

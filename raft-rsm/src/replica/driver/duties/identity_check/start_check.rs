@@ -236,7 +236,7 @@ impl StartCheck {
         }
         self.asked.insert(peer, Some(status.incarnation));
         self.has_news = true;
-        // A peer that seems to be in another cluster is no respondent, but a waiting sole voter still uses the
+        // A peer that seems to be in another cluster does not count, but a waiting sole voter still uses the
         // peer's status. If this node's data is old, all voters may have been replaced since, so its own
         // cluster looks like another one. Ignoring the peer could let the node elect itself on old data.
         let leads_alone = votes_alone(&self.start_configuration, self.own) && self.is_waiting();
