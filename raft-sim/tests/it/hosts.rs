@@ -21,6 +21,14 @@ fn groups_survive_the_first_seeds() {
     }
 }
 
+/// In this run, a host with `verify_start` restarts during an overload, just after another host has lost its disk.
+#[test]
+#[ignore = "it takes long, so .ci/long runs it"]
+fn overloaded_group_recovers_once_the_operator_ends_a_verification() {
+    let counts = run_groups(Setup::draw(17_004_897), |_| ()).unwrap();
+    assert!(counts.contains_key("verifications that the operator ends"), "{counts:?}");
+}
+
 /// In this run, the target of an abandoned move loses its directory, and then a voter loses its disk.
 #[test]
 fn lost_voter_returns_despite_a_stalled_move() {

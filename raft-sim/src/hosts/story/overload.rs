@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, select};
 use raft_rsm::host::{GroupId, HostClient};
 use raft_rsm::{ClientOptions, NodeId, ProposeError, Raft, Status};
 
@@ -56,7 +56,10 @@ pub(super) async fn run(world: Arc<World>) {
         world.round_of_faults(random).await;
         world.await_disks().await;
     };
-    if let Err(problem) = overload.run(&load, random, faults.boxed()).await {
+    let faults = faults.shared();
+    let restarts = faults.clone().then(|()| world.end_needless_verifications());
+    let checks = overload.run(&load, random, faults.boxed());
+    if let Either::Left((Err(problem), _)) = select(checks.boxed(), restarts.boxed()).await {
         panic!("group {GROUP}: {problem}; {overload:?}{}", world.describe(GROUP));
     }
     world.settle(&[GROUP], &[]).await;
