@@ -12,8 +12,9 @@ use std::time::Duration;
 use axum::http::header::{CONNECTION, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, Request};
 use axum::response::IntoResponse;
-use futures::TryFutureExt;
 use futures::future::{Either, ok};
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryFutureExt};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -60,7 +61,8 @@ const REQUEST_EXPECTED_WITHIN: Duration = Duration::from_secs(1);
 /// and headers). This lets the server refuse an oversized head with its usual JSON error. A head that exceeds
 /// even the parser's limits gets hyper's own error response, which has no body.
 const PARSER_BYTES_MAX: usize = 2 * HEAD_BYTES_MAX;
-const PARSER_HEADERS_MAX: usize = 2 * HEADERS_MAX;
+/// The margin is small, because hyper allocates room for this many headers for each request.
+const PARSER_HEADERS_MAX: usize = HEADERS_MAX + 25;
 
 /// With [`Policy::FirstCome`], the server closes each connection once it has been open for this long.
 const AGE_MAX: Duration = Duration::from_secs(600);
@@ -118,6 +120,12 @@ struct Connection {
     quiet_since: Mutex<Instant>,
     is_spare: bool,
     to_be_closed: Notify,
+}
+
+/// When the server closes a connection.
+enum Close {
+    Now,
+    AfterResponse,
 }
 
 impl Connections {
@@ -305,6 +313,18 @@ impl Connection {
         self.active_at.load(Ordering::Relaxed) == self.id
     }
 
+    /// Completes when the connection is replaced, stays unused, or the server stops.
+    async fn closing(&self, mut stopping: watch::Receiver<bool>) -> Close {
+        tokio::select! {
+            biased;
+            () = self.to_be_closed.notified() => {
+                if self.is_quiet() { Close::Now } else { Close::AfterResponse }
+            }
+            _ = stopping.wait_for(|stop| *stop) => Close::AfterResponse,
+            () = self.stays_unused() => Close::Now,
+        }
+    }
+
     /// Completes if the first request has not arrived after [`HEAD_TIMEOUT`].
     async fn stays_unused(&self) {
         tokio::time::sleep(HEAD_TIMEOUT).await;
@@ -415,9 +435,9 @@ impl CountedConnection {
                 .max_headers(PARSER_HEADERS_MAX)
                 .serve_connection(TokioIo::new(stream), service)
         );
-        let told_to_stop = async {
-            let _ = stopping.wait_for(|stop| *stop).await;
-        };
+        // This set polls its future only when that future has been woken, and not at each step of a request.
+        // Each poll would lock a mutex that other connections share.
+        let mut closing = FuturesUnordered::from_iter([self.connection.closing(stopping.clone())]);
         let mut revoked = std::pin::pin!(self.connections.guard.revoked(peer));
         let ended = tokio::select! {
             biased;
@@ -427,14 +447,10 @@ impl CountedConnection {
                 return true;
             }
             ended = served.as_mut() => Some(ended),
-            () = self.connection.to_be_closed.notified() => {
-                if self.connection.is_quiet() {
-                    return true;
-                }
-                None
-            }
-            () = told_to_stop => None,
-            () = self.connection.stays_unused() => return true,
+            Some(close) = closing.next() => match close {
+                Close::Now => return true,
+                Close::AfterResponse => None,
+            },
         };
         let ended = match ended {
             Some(ended) => ended,
