@@ -220,7 +220,7 @@ impl Start {
             Some(Begin::Again) => {}
             // The port is checked before the data directory is created. If the node created the directory and
             // then failed to listen, the operator would have to change to `Begin::Again` for the next attempt.
-            Some(Begin::Anew | Begin::Join) => self.connections.check_port()?,
+            Some(Begin::Anew | Begin::Join) => self.connections.check_port().await?,
         }
         let runtime = Arc::clone(&self.connections.runtime);
         let options = self.storage.clone();

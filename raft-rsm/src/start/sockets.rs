@@ -207,10 +207,13 @@ impl Prepared {
         self.sockets.listen_address().filter(|_| self.sockets.has_port())
     }
 
-    pub(crate) fn check_port(&self) -> Result<(), BindError> {
+    pub(crate) async fn check_port(&self) -> Result<(), BindError> {
         let Some(address) = self.port() else { return Ok(()) };
-        let bound = address.to_socket_addrs().and_then(|found| bind_addresses(found.collect()));
-        bound.map(drop).map_err(|source| self.sockets.cannot_listen(source))
+        let check = || async {
+            let bound = address.to_socket_addrs().and_then(|found| bind_addresses(found.collect()));
+            bound.map(drop).map_err(|source| self.sockets.cannot_listen(source))
+        };
+        retry_while_held(&*self.runtime, is_in_use, check).await
     }
 
     /// Waits until the host name in the listen address resolves to this computer. An orchestrator may publish
@@ -237,7 +240,6 @@ impl Prepared {
         &self,
         identity: Identity,
     ) -> Result<(Arc<dyn Transport>, Option<SocketAddr>), BindError> {
-        let is_in_use = |error: &BindError| error.source.kind() == io::ErrorKind::AddrInUse;
         retry_while_held(&*self.runtime, is_in_use, || self.bind_once(identity)).await
     }
 
@@ -286,6 +288,10 @@ impl TransportFactory for Prepared {
     async fn listen(&self, identity: Identity) -> Result<Arc<dyn Transport>, BindError> {
         self.bind(identity).await.map(|(transport, _)| transport)
     }
+}
+
+fn is_in_use(error: &BindError) -> bool {
+    error.source.kind() == io::ErrorKind::AddrInUse
 }
 
 /// Repeats `attempt` for a short time, as long as it fails because another process holds a resource.

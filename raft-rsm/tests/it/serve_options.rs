@@ -3,10 +3,11 @@
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Barrier};
+use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 
-use raft_rsm::runtime::ThreadRuntime;
+use futures::future::BoxFuture;
+use raft_rsm::runtime::{Runtime, ThreadRuntime};
 use raft_rsm::storage::FileStorageOptions;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::{
@@ -75,6 +76,45 @@ fn failed_first_start_can_be_repeated() {
     assert!(matches!(refused, ServeError::Bind(_)), "{refused}");
     drop(taken);
     block_on(start().expect("served").shutdown());
+}
+
+/// A runtime that holds a port until its first sleep.
+struct HoldingPort {
+    port: Mutex<Option<TcpListener>>,
+    threads: ThreadRuntime,
+}
+
+impl Runtime for HoldingPort {
+    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.threads.spawn(name, task);
+    }
+
+    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
+        self.threads.spawn_blocking(name, work);
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        *self.port.lock().expect("not poisoned") = None;
+        self.threads.sleep(duration)
+    }
+
+    fn now(&self) -> Duration {
+        self.threads.now()
+    }
+
+    fn random(&self) -> u64 {
+        self.threads.random()
+    }
+}
+
+#[test]
+fn start_waits_for_a_port_that_is_being_released() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = TcpListener::bind(cluster.address(NodeId(1)).expect("a member")).expect("free");
+    let runtime = HoldingPort { port: Mutex::new(Some(port)), threads: ThreadRuntime::new() };
+    let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
+    block_on(serve(options.runtime(Arc::new(runtime))).expect("served").shutdown());
 }
 
 /// For the command `true`, the admission waits twice at the barrier.
