@@ -313,7 +313,7 @@ impl Connection {
         self.active_at.load(Ordering::Relaxed) == self.id
     }
 
-    /// Completes when the connection is replaced, stays unused, or the server stops.
+    /// Completes when the connection is replaced or stays unused, or when the server stops.
     async fn closing(&self, mut stopping: watch::Receiver<bool>) -> Close {
         tokio::select! {
             biased;
@@ -436,7 +436,7 @@ impl CountedConnection {
                 .serve_connection(TokioIo::new(stream), service)
         );
         // This set polls its future only when that future has been woken, and not at each step of a request.
-        // Each poll would lock a mutex that other connections share.
+        // Each poll would lock a mutex of `stopping`, which other connections share.
         let mut closing = FuturesUnordered::from_iter([self.connection.closing(stopping.clone())]);
         let mut revoked = std::pin::pin!(self.connections.guard.revoked(peer));
         let ended = tokio::select! {

@@ -168,7 +168,8 @@ fn too_large_head_is_refused() {
     let long = "x".repeat(40_000);
     ask(node, "GET", "/v1/kv/k", &[("x", &long)], b"").fails(431, "head-too-large");
     get(node, &format!("/v1/kv/{long}")).fails(431, "head-too-large");
-    let many = [("x", "y"); 120];
+    // With `Host` and `Connection`, these are the most headers that the parser accepts.
+    let many = [("x", "y"); 123];
     ask(node, "GET", "/v1/kv/k", &many, b"").fails(431, "head-too-large");
     // The HTTP parser itself refuses a much larger head, so the test checks only the status.
     for (name, count, len) in [("x", 1, 1_000_000), ("x", 10_000, 1)] {
