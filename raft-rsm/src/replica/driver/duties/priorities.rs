@@ -28,11 +28,11 @@ pub(super) struct Priorities {
     offers: Offers,
     attempts: Attempts,
     /// The voters whose offers this leader gets.
-    candidates: Vec<Candidate>,
+    successors: Vec<Successor>,
     trial: Option<Box<Trial>>,
 }
 
-struct Candidate {
+struct Successor {
     id: NodeId,
     priority: u32,
     offered_at: Duration,
@@ -73,7 +73,7 @@ fn lag_max(state: &State) -> Duration {
     state.election_timeout() / 2
 }
 
-impl Candidate {
+impl Successor {
     fn is_offering(&self, state: &State) -> bool {
         state.now.saturating_sub(self.offered_at) <= state.election_timeout()
     }
@@ -84,7 +84,7 @@ impl Priorities {
         Priorities {
             offers: Offers::new(state),
             attempts: Attempts::default(),
-            candidates: Vec::new(),
+            successors: Vec::new(),
             trial: None,
         }
     }
@@ -103,14 +103,14 @@ impl Priorities {
     pub(super) fn run(&mut self, state: &mut State, is_impaired: bool) -> Duration {
         self.attempts.observe(state);
         if !state.leads() {
-            self.candidates = Vec::new();
+            self.successors = Vec::new();
         }
         self.offers
             .run(state, is_impaired)
             .min(self.trial.as_ref().map_or(NEVER, |trial| trial.until))
     }
 
-    /// Takes an offer. Begins a trial if the sender has waited long enough, and no better candidate is nearly
+    /// Takes an offer. Begins a trial if the sender has waited long enough, and no better successor is nearly
     /// ready.
     pub(super) fn take_offer(
         &mut self,
@@ -120,8 +120,8 @@ impl Priorities {
         state: &mut State,
         may_hand_over: bool,
     ) {
-        self.candidates.retain(|candidate| candidate.is_offering(state));
-        let earlier = self.candidates.extract_if(.., |candidate| candidate.id == id).next();
+        self.successors.retain(|successor| successor.is_offering(state));
+        let earlier = self.successors.extract_if(.., |successor| successor.id == id).next();
         let Some(stored) = stored_by_voter(id, state) else { return };
         let now = state.now;
         let last = state.node.last().index;
@@ -134,35 +134,35 @@ impl Priorities {
         if lag.is_too_long(stored, last, state) {
             steady_since = now;
         }
-        let mut candidate = Candidate { id, priority, offered_at: now, steady_since, stored: lag };
-        if self.is_turn_of(&candidate, state)
+        let mut successor = Successor { id, priority, offered_at: now, steady_since, stored: lag };
+        if self.is_turn_of(&successor, state)
             && may_hand_over
             && let Ok(entry) = state.propose(Draft::tick())
         {
             let until = state.after(lag_max(state));
             self.trial = Some(Box::new(Trial { to: id, index: entry.index, until }));
             self.attempts.begin(id, state);
-            candidate.steady_since = now;
+            successor.steady_since = now;
         }
-        self.candidates.push(candidate);
+        self.successors.push(successor);
     }
 
-    fn ready_at(&self, candidate: &Candidate, state: &State) -> Duration {
-        candidate.steady_since.saturating_add(self.attempts.wait(candidate.id, state))
+    fn ready_at(&self, successor: &Successor, state: &State) -> Duration {
+        successor.steady_since.saturating_add(self.attempts.wait(successor.id, state))
     }
 
-    fn is_turn_of(&self, candidate: &Candidate, state: &State) -> bool {
-        let ready_at = self.ready_at(candidate, state);
-        // If a candidate with a higher priority will be ready soon, the leader waits for that candidate.
+    fn is_turn_of(&self, successor: &Successor, state: &State) -> bool {
+        let ready_at = self.ready_at(successor, state);
+        // If a successor with a higher priority will be ready soon, the leader waits for that successor.
         // Otherwise the leadership would be transferred twice in a short time.
         let soon = ready_at.saturating_add(attempts::wait_min(state)).max(state.now);
-        let is_better = |other: &Candidate| {
-            other.priority > candidate.priority && self.ready_at(other, state) <= soon
+        let is_better = |other: &Successor| {
+            other.priority > successor.priority && self.ready_at(other, state) <= soon
         };
-        candidate.priority > state.priority
+        successor.priority > state.priority
             && state.now >= ready_at
             && self.trial.is_none()
-            && !self.candidates.iter().any(is_better)
+            && !self.successors.iter().any(is_better)
     }
 
     /// Returns the voter that has just passed its trial. Drops the trial unless `may_hand_over` agrees.
@@ -173,7 +173,7 @@ impl Priorities {
     ) -> Option<NodeId> {
         let trial = self.trial.take()?;
         let Trial { to, index, until } = *trial;
-        if !may_hand_over() || !self.candidates.iter().any(|it| it.id == to) {
+        if !may_hand_over() || !self.successors.iter().any(|it| it.id == to) {
             return None;
         }
         if state.now >= until {
@@ -190,14 +190,14 @@ impl Priorities {
     /// Forgets the peer's offers, because the peer may have crashed, or cannot serve. The peer's wait for the
     /// leadership starts over with its next offer.
     pub(super) fn forget(&mut self, peer: NodeId) {
-        self.candidates.retain(|candidate| candidate.id != peer);
+        self.successors.retain(|successor| successor.id != peer);
     }
 
     /// Returns the priority of a voter that has offered to take over for long enough.
     pub(super) fn of_ready(&self, id: NodeId, state: &State) -> Option<u32> {
         let is_ready =
-            |it: &&Candidate| it.is_offering(state) && self.ready_at(it, state) <= state.now;
-        self.candidates.iter().filter(is_ready).find(|it| it.id == id).map(|it| it.priority)
+            |it: &&Successor| it.is_offering(state) && self.ready_at(it, state) <= state.now;
+        self.successors.iter().filter(is_ready).find(|it| it.id == id).map(|it| it.priority)
     }
 }
 

@@ -166,7 +166,7 @@ fn leader_ignores_offers_of_learners_and_strangers() {
     let mut stand = Stand::leader(0);
     stand.change(&[1, 2], &[3]);
     assert_eq!(stand.transfer(&[(3, 5), (9, 5)]), None);
-    assert!(stand.duties.priorities.candidates.is_empty());
+    assert!(stand.duties.priorities.successors.is_empty());
 }
 
 #[test]
