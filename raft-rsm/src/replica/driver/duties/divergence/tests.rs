@@ -74,7 +74,7 @@ fn outvoted_node_returns_without_any_peer() {
 }
 
 #[test]
-fn two_outvoted_nodes_do_not_readmit_each_other() {
+fn two_outvoted_nodes_do_not_let_each_other_return() {
     let mut node = Restarted::outvoted_at(20, follower());
     node.reaches(20, WRONG).unwrap();
     node.hears(2, 20, WRONG).unwrap();
@@ -92,7 +92,7 @@ fn outvoted_snapshot_returns_if_the_majority_has_changed() {
 }
 
 #[test]
-fn later_majority_readmits_a_node_only_up_to_the_next_reset() {
+fn later_majority_lets_a_node_return_only_until_a_reset() {
     for (index, stays_out) in [(ANEW_EACH_ENTRIES, false), (ANEW_EACH_ENTRIES + 10, true)] {
         let mut node = Restarted::outvoted_at(10, follower());
         node.hears(2, index, WRONG).unwrap();
@@ -103,7 +103,7 @@ fn later_majority_readmits_a_node_only_up_to_the_next_reset() {
 }
 
 #[test]
-fn only_a_leaders_snapshot_readmits_an_outvoted_node() {
+fn only_a_leaders_snapshot_lets_an_outvoted_node_return() {
     let mut node = Restarted::outvoted_at(10, follower());
     node.check.restored(LogIndex(10), &mut node.state);
     assert!(node.state.is_outvoted);
@@ -154,6 +154,16 @@ fn restart_is_announced_before_the_first_checksum() {
         node.sent_to(2),
         [PeerMessage::Restarted(LogIndex(11)), PeerMessage::Checksum(point(20, RIGHT))]
     );
+}
+
+#[test]
+fn first_start_of_a_founder_is_not_announced_as_a_restart() {
+    let stored = Stored { check: Some(program_check(Baseline::default())), ..Stored::default() };
+    let mut state = leader();
+    assert_eq!(state.node.last().index, LogIndex(1));
+    assert!(DivergenceCheck::at_start(&stored, &mut state).is_none());
+    state.propose(command(1)).unwrap();
+    assert!(DivergenceCheck::at_start(&stored, &mut state).is_some());
 }
 
 #[test]
