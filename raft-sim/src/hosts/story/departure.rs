@@ -100,6 +100,7 @@ impl Story<'_> {
             }
             Kind::Removal => client.place(id, others).await.unwrap(),
             Kind::Drain => {
+                world.await_room().await;
                 // An error is tolerated here, because a drain cannot move a group that has a voter on every
                 // host.
                 let drained = client.drain(&[leader]).await;
