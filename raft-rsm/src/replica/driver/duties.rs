@@ -327,6 +327,7 @@ impl Duties {
             self.priorities.run(state, self.health.own().is_some()),
             self.warnings.run(state),
             self.sending.run(state, &self.snapshots),
+            self.snapshots.compact(state, callers, &self.disk_space, &self.followers),
             self.snapshots.run(state, callers, &self.disk_space, &self.sending),
             self.catch_ups.run(state, &self.sending, &self.snapshots, chunks),
             self.divergence.as_ref().map_or(NEVER, |divergence| divergence.deadline),

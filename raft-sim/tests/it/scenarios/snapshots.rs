@@ -119,6 +119,41 @@ fn snapshot_basic_keeps_the_log_short() {
     snapshots(0..5, |harness| install(harness, Fault::None));
 }
 
+/// Lets a follower fall behind for a moment, while the others take snapshots. Then does the same just before a
+/// transfer of the leadership, so that the lagging follower depends on the log of another follower.
+#[test]
+fn follower_that_lags_for_a_moment_needs_no_snapshot() {
+    let small_log = |_, setup: &mut NodeSetup| {
+        setup.options.snapshot_log_bytes = 1000;
+        setup.options.core.limits.kept_entries_max = 0;
+        setup.options.core.limits.message_entries_max = 1;
+        setup.options.core.limits.inflight_messages_max = 1;
+    };
+    for has_transfer in [false, true] {
+        let reports = raft_with(3, 0..2, small_log, |harness| async move {
+            harness.commit(3).await;
+            let leader = harness.one_leader().await;
+            let successor = harness.after(leader, 1);
+            let lagging = harness.after(leader, 2);
+            harness.cluster.disk(lagging).set_stuck_until(Some(harness.now() + SECOND / 2));
+            let has_snapshot = |id| harness.cluster.status(id).unwrap().snapshot.is_some();
+            while !has_snapshot(leader) || !has_snapshot(successor) {
+                harness.propose_new(leader);
+                harness.sleep(5 * MS).await;
+            }
+            assert!(harness.numbers(lagging).len() + 2 < harness.numbers(leader).len());
+            if has_transfer {
+                let replica = harness.cluster.replica(leader).unwrap();
+                replica.transfer_leadership(Some(successor)).await.unwrap();
+            }
+            harness.commit(3).await;
+        });
+        for report in reports {
+            assert_eq!(report.counts.snapshots_installed, 0);
+        }
+    }
+}
+
 #[test]
 fn snapshot_install_restores_partitioned_node() {
     assert_installed(&snapshots(0..5, |harness| install(harness, Fault::Cut)));

@@ -3,13 +3,14 @@
 //! A snapshot begins when a caller has asked for one, when the log has grown enough (`snapshots/compaction.rs`), or
 //! when a replay would take long (`snapshots/replay_time.rs`). For a machine with a database of its own,
 //! `snapshots/database.rs` chooses between a whole snapshot, a stub, and a save without a snapshot. One
-//! snapshot is built at a time.
+//! snapshot is built at a time. `snapshots/pending_compaction.rs` decides when the log is then compacted.
 //!
 //! A leader's state can be ahead of its disk. A snapshot or a save then waits until the log on disk
 //! has all applied entries. Otherwise a crash could leave a database that is ahead of the log.
 
 mod compaction;
 mod database;
+mod pending_compaction;
 mod refusal;
 mod replay_time;
 
@@ -19,10 +20,12 @@ use raft_core::{Entries, EntryId, Input, LogIndex, SnapshotMeta};
 
 use self::compaction::{Compaction, LogExtent};
 use self::database::{Database, Situation};
+use self::pending_compaction::PendingCompaction;
 use self::refusal::Refusal;
 use self::replay_time::ReplayTime;
 use super::NEVER;
 use super::disk_space::DiskSpace;
+use super::followers::Followers;
 use super::snapshot_sending::SnapshotSending;
 use crate::codec::image::STUB_BYTES;
 use crate::codec::state::UnfitState;
@@ -52,6 +55,8 @@ pub(super) struct Snapshots {
     keeps_log: bool,
     /// The newest snapshot, if it has left the log as it was.
     uncompacted: Option<Box<SnapshotMeta>>,
+    /// Set while the compaction after a snapshot waits for followers. The next snapshot waits too.
+    pending: Option<Box<PendingCompaction>>,
     /// Whether the program may be wrong. A long replay then causes no snapshot, so that the operator has time to
     /// start the previous program.
     pub(super) is_state_suspect: bool,
@@ -104,6 +109,7 @@ impl Snapshots {
                 && ReplayTime::applies(&state.options),
             keeps_log: false,
             uncompacted: None,
+            pending: None,
             is_state_suspect: false,
             location: stored.location,
             newest: stored.snapshot,
@@ -120,6 +126,29 @@ impl Snapshots {
             waits_for_disk: false,
             has_plans: false,
         }
+    }
+
+    /// Ends the wait of a pending compaction if it can. The driver calls this before [`Snapshots::run`].
+    pub(super) fn compact(
+        &mut self,
+        state: &mut State,
+        callers: &Callers,
+        disk: &DiskSpace,
+        followers: &Followers,
+    ) -> Duration {
+        let Some(pending) = self.pending.take() else { return NEVER };
+        let due_at = pending.due_at(state, disk, followers);
+        if state.now < due_at && !callers.wait_for_next_snapshot() {
+            self.pending = Some(pending);
+            return due_at;
+        }
+        self.compact_now(pending.snapshot, state);
+        NEVER
+    }
+
+    fn compact_now(&mut self, snapshot: SnapshotMeta, state: &mut State) {
+        state.node.step(Input::SnapshotTaken(snapshot));
+        self.compaction.taken(self.image_bytes);
     }
 
     /// Begins a snapshot if one is due. Between snapshots, also makes a machine with a database save its
@@ -172,6 +201,7 @@ impl Snapshots {
         let log = self.measure_log(state, disk);
         self.has_plans
             || self.waits_for_disk
+            || self.pending.is_some()
             || self.is_restoring()
             || self.is_applied != self.is_applied_in(&log)
             || self.compaction.is_due(&log)
@@ -306,9 +336,10 @@ impl Snapshots {
         if self.keeps_log {
             self.uncompacted = Some(Box::new(meta));
             self.compaction.taken_beside_log(image_bytes);
+        } else if was_requested {
+            self.compact_now(meta, state);
         } else {
-            state.node.step(Input::SnapshotTaken(meta));
-            self.compaction.taken(image_bytes);
+            self.pending = Some(Box::new(PendingCompaction::new(meta, state)));
         }
         self.replay_time.pause(took, state.now);
     }
@@ -317,8 +348,7 @@ impl Snapshots {
     pub(super) fn skipped(&mut self, state: &mut State, callers: &mut Callers) {
         self.compaction.skipped();
         if let Some(meta) = self.uncompacted.take_if(|_| !self.keeps_log) {
-            state.node.step(Input::SnapshotTaken(*meta));
-            self.compaction.taken(self.image_bytes);
+            self.compact_now(*meta, state);
         }
         if let Some(database) = &mut self.database {
             // The applier may have skipped the snapshot because the database is ahead of the entries that are

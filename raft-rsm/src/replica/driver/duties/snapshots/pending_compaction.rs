@@ -1,0 +1,91 @@
+//! Delays the compaction after a snapshot for a moment, so that a healthy follower needs no snapshot.
+//!
+//! `Limits::kept_entries_max` and `kept_bytes_max` cover only a few milliseconds of fast or large commands, and a
+//! database stores its snapshot almost at once. So one slow sync at a follower could cost a transfer of the whole
+//! state, during which that follower answers no query.
+
+use std::time::Duration;
+
+use raft_core::{PeerStatus, Replication, SnapshotMeta};
+
+use super::{DiskSpace, Followers, State};
+
+/// The longest time for which a leader waits for its followers.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A follower does not know how far the others are. It waits this long, because it may be the next leader.
+const FOLLOWER_WAIT: Duration = Duration::from_millis(100);
+
+pub(super) struct PendingCompaction {
+    pub(super) snapshot: SnapshotMeta,
+    stored_at: Duration,
+}
+
+impl PendingCompaction {
+    pub(super) fn new(snapshot: SnapshotMeta, state: &State) -> PendingCompaction {
+        PendingCompaction { snapshot, stored_at: state.now }
+    }
+
+    pub(super) fn due_at(
+        &self,
+        state: &State,
+        disk: &DiskSpace,
+        followers: &Followers,
+    ) -> Duration {
+        let needs_entries = |peer: &PeerStatus| {
+            peer.matched < self.snapshot.last.index
+                && peer.replication != Replication::Snapshot
+                && !followers.is_down(peer.id)
+        };
+        let wait = if disk.is_full() || disk.free_bytes() < state.log_bytes {
+            Duration::ZERO
+        } else if !state.leads() {
+            FOLLOWER_WAIT
+        } else if state.node.status().peers.iter().any(needs_entries) {
+            LEADER_WAIT_MAX
+        } else {
+            Duration::ZERO
+        };
+        self.stored_at.saturating_add(wait)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Incarnation, NodeId};
+
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    /// Returns the wait after a snapshot of the whole log.
+    fn wait(state: &State, free_bytes: u64, followers: &Followers) -> Duration {
+        let configuration = state.node.configuration().clone();
+        let snapshot = SnapshotMeta { last: state.node.last(), configuration };
+        let disk = DiskSpace::new(Some(free_bytes));
+        PendingCompaction::new(snapshot, state).due_at(state, &disk, followers) - state.now
+    }
+
+    #[test]
+    fn leader_waits_only_for_a_live_follower_that_lags() {
+        let (mut state, mut others) = leader_with_followers();
+        let mut followers = Followers::default();
+        followers.run(&state);
+        assert_eq!(wait(&state, u64::MAX, &followers), Duration::ZERO);
+
+        state.propose(command(1)).unwrap();
+        exchange(&mut state, &mut others[..1]);
+        followers.answered(NodeId(3), Incarnation(0), &state);
+        assert_eq!(wait(&state, u64::MAX, &followers), LEADER_WAIT_MAX);
+
+        followers.disconnected(NodeId(3));
+        assert_eq!(wait(&state, u64::MAX, &followers), Duration::ZERO);
+    }
+
+    #[test]
+    fn follower_waits_unless_its_disk_is_nearly_full() {
+        let mut state = follower();
+        state.log_bytes = 1 << 30;
+        assert_eq!(wait(&state, 1 << 31, &Followers::default()), FOLLOWER_WAIT);
+        assert_eq!(wait(&state, 1 << 29, &Followers::default()), Duration::ZERO);
+    }
+}
