@@ -186,13 +186,18 @@ pub fn a_sleep_of_no_length_completes(runtime: Arc<dyn Runtime>) {
 pub fn a_dropped_sleep_disturbs_no_other(runtime: Arc<dyn Runtime>) {
     let inner = Arc::clone(&runtime);
     on_task(&*runtime, async move {
-        let mut kept = inner.sleep(Duration::from_millis(20));
-        assert!((&mut kept).now_or_never().is_none());
+        let duration = Duration::from_millis(20);
+        let start = inner.now();
+        // On a busy machine, a short sleep may have ended before its first poll.
+        let mut kept = futures::future::maybe_done(inner.sleep(duration));
+        (&mut kept).now_or_never();
         for _ in 0..100 {
-            assert!(inner.sleep(Duration::from_millis(10)).now_or_never().is_none());
+            inner.sleep(duration / 2).now_or_never();
             assert!(inner.sleep(Duration::from_secs(3600)).now_or_never().is_none());
         }
         kept.await;
+        let slept = inner.now() - start;
+        assert!(slept >= duration, "slept {slept:?} instead of {duration:?}");
     });
 }
 
