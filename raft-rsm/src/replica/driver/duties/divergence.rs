@@ -82,13 +82,15 @@ impl DivergenceCheck {
     /// Returns `None` if the node has nothing to compare yet.
     pub(super) fn at_start(stored: &Stored, state: &mut State) -> Option<Box<DivergenceCheck>> {
         let outvoted = stored.check.as_ref().and_then(|it| it.baseline.outvoted);
-        // A node with a baseline exchanges checksums of all responses: see `recording.rs`. Entry 1 has no response,
-        // and a founder has that entry at its first start. If the founder announced a restart, the members would
-        // later blame a difference on a change of its program.
-        let first_point_max = if stored.check.is_some() { 2 } else { ANEW_EACH_ENTRIES };
+        // A node with a baseline exchanges checksums from its first entry on: see `recording.rs`.
+        let first_point_max = if stored.check.is_some() { 1 } else { ANEW_EACH_ENTRIES };
         let first_point = state.options.divergence_check_entries.min(first_point_max);
         let started_at = stored.state_index();
-        let had_checksum = (1..=state.node.last().index.max(started_at).0).contains(&first_point);
+        let last = state.node.last().index.max(started_at);
+        // A founder has entry 1 at its first start. If it announced a restart, the members would later blame a
+        // difference on a change of its program.
+        let is_new = last <= LogIndex(1);
+        let had_checksum = !is_new && (1..=last.0).contains(&first_point);
         if !had_checksum && outvoted.is_none() {
             return None;
         }
