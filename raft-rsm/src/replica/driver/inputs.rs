@@ -5,7 +5,7 @@
 //! A duty may react as a caller would, for example by proposing a tick entry or cancelling a change of the members.
 //! Apart from that, these inputs reach the core through a duty:
 //!
-//! - `Report::SnapshotTaken` becomes `Input::SnapshotTaken`, which compacts the log.
+//! - `Report::SnapshotTaken` becomes `Input::SnapshotTaken`, which compacts the log, often after a short wait.
 //! - `Completion::SnapshotSent` becomes `Input::SnapshotSent`, which lets the replication to that follower go on.
 //! - `Completion::PeerStatus` and `Completion::NoReplica` limit the votes of a node that may have started on an old
 //!   copy of its data. A status can also raise its term.

@@ -58,7 +58,7 @@ pub(crate) struct Compaction {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum State {
     Idle,
-    /// A snapshot is being built.
+    /// A snapshot is being built, or its compaction waits: see `pending_compaction.rs`.
     Building,
     /// The snapshot is durable. The next write will compact the log.
     BeforeWrite,
