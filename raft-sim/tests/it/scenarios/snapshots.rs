@@ -124,7 +124,7 @@ fn snapshot_basic_keeps_the_log_short() {
 #[test]
 fn follower_that_lags_for_a_moment_needs_no_snapshot() {
     let small_log = |_, setup: &mut NodeSetup| {
-        setup.options.snapshot_log_bytes = 1000;
+        setup.options.snapshot_log_bytes = 2000;
         setup.options.core.limits.kept_entries_max = 0;
         setup.options.core.limits.message_entries_max = 1;
         setup.options.core.limits.inflight_messages_max = 1;

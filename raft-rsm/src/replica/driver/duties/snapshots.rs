@@ -55,7 +55,7 @@ pub(super) struct Snapshots {
     keeps_log: bool,
     /// The newest snapshot, if it has left the log as it was.
     uncompacted: Option<Box<SnapshotMeta>>,
-    /// Set while the compaction after a snapshot waits for followers. The next snapshot waits too.
+    /// Set while the compaction after a snapshot waits for followers.
     pending: Option<Box<PendingCompaction>>,
     /// Whether the program may be wrong. A long replay then causes no snapshot, so that the operator has time to
     /// start the previous program.
@@ -128,7 +128,8 @@ impl Snapshots {
         }
     }
 
-    /// Ends the wait of a pending compaction if it can. The driver calls this before [`Snapshots::run`].
+    /// Compacts the log once a pending compaction is due, or the log has become too long for a further wait. The
+    /// driver calls this before [`Snapshots::run`].
     pub(super) fn compact(
         &mut self,
         state: &mut State,
@@ -138,7 +139,9 @@ impl Snapshots {
     ) -> Duration {
         let Some(pending) = self.pending.take() else { return NEVER };
         let due_at = pending.due_at(state, disk, followers);
-        if state.now < due_at && !callers.wait_for_next_snapshot() {
+        let log = self.measure_log(state, disk);
+        let is_urgent = self.compaction.is_half_due_again(&log) || callers.wait_for_next_snapshot();
+        if state.now < due_at && !is_urgent {
             self.pending = Some(pending);
             return due_at;
         }

@@ -89,7 +89,15 @@ impl Compaction {
     }
 
     pub(crate) fn has_grown(&self, log: &LogExtent) -> bool {
-        let growth = log.bytes.saturating_sub(self.floor_bytes);
+        log.bytes.saturating_sub(self.floor_bytes) > self.allowed_growth_bytes(log)
+    }
+
+    /// Returns whether the entries after the snapshot in progress are half the way to the next snapshot.
+    pub(crate) fn is_half_due_again(&self, log: &LogExtent) -> bool {
+        log.bytes.saturating_sub(self.built_at_bytes) > self.allowed_growth_bytes(log) / 2
+    }
+
+    fn allowed_growth_bytes(&self, log: &LogExtent) -> u64 {
         // A high `ratio` lets the log grow long, but the log must leave room for the next image. That image
         // may be as large as the present image and the log together. So `ratio` applies only while the free
         // space is at least twice that sum. Otherwise the ratio is 1, and the disk needs to be only three
@@ -97,7 +105,7 @@ impl Compaction {
         let used_bytes = self.image_bytes.saturating_add(log.bytes);
         let has_room = log.free_bytes.is_some_and(|free| free / 2 >= used_bytes);
         let ratio = if has_room { self.ratio.into() } else { 1 };
-        growth > self.growth_bytes_max.max(self.image_bytes.saturating_mul(ratio))
+        self.growth_bytes_max.max(self.image_bytes.saturating_mul(ratio))
     }
 
     pub(crate) fn is_building(&self) -> bool {
