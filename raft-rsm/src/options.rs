@@ -20,8 +20,8 @@ pub struct Options {
     /// number into the seed.
     pub core: raft_core::Options,
     /// The number of bytes by which the log on disk may grow before the node takes the next
-    /// snapshot. Default: 16 MiB. The log can grow by half as much again while its compaction waits for
-    /// lagging followers.
+    /// snapshot. Default: 16 MiB. While a compaction waits for lagging followers, the log can grow by half
+    /// as much again, or on a leader by 16 entries if that is more.
     ///
     /// With a large state, the log may grow further: see [`Options::snapshot_log_ratio`]. A state machine
     /// with a database saves its state after this many bytes of log instead.

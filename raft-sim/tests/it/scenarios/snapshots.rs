@@ -119,18 +119,20 @@ fn snapshot_basic_keeps_the_log_short() {
     snapshots(0..5, |harness| install(harness, Fault::None));
 }
 
+/// The log is short, and a follower with a stuck disk gets no further entries.
+fn one_entry_at_a_time(_: u64, setup: &mut NodeSetup) {
+    setup.options.snapshot_log_bytes = 2000;
+    setup.options.core.limits.kept_entries_max = 0;
+    setup.options.core.limits.message_entries_max = 1;
+    setup.options.core.limits.inflight_messages_max = 1;
+}
+
 /// Lets a follower fall behind for a moment, while the others take snapshots. Then does the same just before a
 /// transfer of the leadership, so that the lagging follower depends on the log of another follower.
 #[test]
 fn follower_that_lags_for_a_moment_needs_no_snapshot() {
-    let small_log = |_, setup: &mut NodeSetup| {
-        setup.options.snapshot_log_bytes = 2000;
-        setup.options.core.limits.kept_entries_max = 0;
-        setup.options.core.limits.message_entries_max = 1;
-        setup.options.core.limits.inflight_messages_max = 1;
-    };
     for has_transfer in [false, true] {
-        let reports = raft_with(3, 0..2, small_log, |harness| async move {
+        let reports = raft_with(3, 0..2, one_entry_at_a_time, |harness| async move {
             harness.commit(3).await;
             let leader = harness.one_leader().await;
             let successor = harness.after(leader, 1);
@@ -151,6 +153,25 @@ fn follower_that_lags_for_a_moment_needs_no_snapshot() {
         for report in reports {
             assert_eq!(report.counts.snapshots_installed, 0);
         }
+    }
+}
+
+#[test]
+fn follower_that_lacks_a_few_large_commands_needs_no_snapshot() {
+    let reports = raft_with(3, 0..2, one_entry_at_a_time, |harness| async move {
+        harness.commit(3).await;
+        let leader = harness.one_leader().await;
+        let lagging = harness.after(leader, 1);
+        harness.cluster.disk(lagging).set_stuck_until(Some(harness.now() + SECOND / 2));
+        for _ in 0..5 {
+            harness.propose(leader, (harness.fresh(), vec![0; 5000]));
+            harness.sleep(20 * MS).await;
+        }
+        assert!(harness.cluster.status(leader).unwrap().snapshot.is_some());
+        harness.commit(3).await;
+    });
+    for report in reports {
+        assert_eq!(report.counts.snapshots_installed, 0);
     }
 }
 

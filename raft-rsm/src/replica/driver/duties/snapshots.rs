@@ -140,8 +140,8 @@ impl Snapshots {
         let Some(pending) = self.pending.take() else { return NEVER };
         let due_at = pending.due_at(state, disk, followers);
         let log = self.measure_log(state, disk);
-        let is_urgent = self.compaction.is_half_due_again(&log) || callers.wait_for_next_snapshot();
-        if state.now < due_at && !is_urgent {
+        let is_log_long = self.compaction.is_half_due_again(&log) && !pending.ignores_size(state);
+        if state.now < due_at && !is_log_long && !callers.wait_for_next_snapshot() {
             self.pending = Some(pending);
             return due_at;
         }

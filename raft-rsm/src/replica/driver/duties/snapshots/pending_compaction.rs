@@ -16,6 +16,10 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A follower does not know how far the others are. It waits this long, because it may be the next leader.
 const FOLLOWER_WAIT: Duration = Duration::from_millis(100);
 
+/// The size of a leader's log ends the wait only once it has this many new entries. Otherwise one large command could
+/// end the wait, and a follower that lacks just that command would need a snapshot.
+const NEW_ENTRIES_MIN: u64 = 16;
+
 pub(super) struct PendingCompaction {
     pub(super) snapshot: SnapshotMeta,
     stored_at: Duration,
@@ -24,6 +28,12 @@ pub(super) struct PendingCompaction {
 impl PendingCompaction {
     pub(super) fn new(snapshot: SnapshotMeta, state: &State) -> PendingCompaction {
         PendingCompaction { snapshot, stored_at: state.now }
+    }
+
+    /// Returns whether the wait may go on although the log has become long.
+    pub(super) fn ignores_size(&self, state: &State) -> bool {
+        let new_entries = state.node.last().index.0.saturating_sub(self.snapshot.last.index.0);
+        state.leads() && new_entries < NEW_ENTRIES_MIN
     }
 
     pub(super) fn due_at(
