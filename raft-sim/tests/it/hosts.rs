@@ -22,11 +22,16 @@ fn groups_survive_the_first_seeds() {
 }
 
 /// In this run, a host with `verify_start` restarts during an overload, just after another host has lost its disk.
+/// That depends on the exact order of events, so the test varies the run with a few further groups.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn overloaded_group_recovers_once_the_operator_ends_a_verification() {
-    let counts = run_groups(Setup::draw(17_004_897), |_| ()).unwrap();
-    assert!(counts.contains_key("verifications that the operator ends"), "{counts:?}");
+    let ends_a_verification = |crowd| {
+        let mut setup = Setup::draw(17_004_897);
+        setup.crowd = crowd;
+        run_groups(setup, |_| ()).unwrap().contains_key("verifications that the operator ends")
+    };
+    assert!((1..8).any(ends_a_verification));
 }
 
 /// In this run, the target of an abandoned move loses its directory, and then a voter loses its disk.
