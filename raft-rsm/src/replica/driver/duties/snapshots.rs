@@ -128,8 +128,8 @@ impl Snapshots {
         }
     }
 
-    /// Compacts the log once a pending compaction is due, or the log has become too long for a further wait. The
-    /// driver calls this before [`Snapshots::run`].
+    /// Compacts the log once a pending compaction is due, or a caller waits for it. The driver calls this before
+    /// [`Snapshots::run`].
     pub(super) fn compact(
         &mut self,
         state: &mut State,
@@ -138,10 +138,10 @@ impl Snapshots {
         followers: &Followers,
     ) -> Duration {
         let Some(pending) = self.pending.take() else { return NEVER };
-        let due_at = pending.due_at(state, disk, followers);
         let log = self.measure_log(state, disk);
-        let is_log_long = self.compaction.is_half_due_again(&log) && !pending.ignores_size(state);
-        if state.now < due_at && !is_log_long && !callers.wait_for_next_snapshot() {
+        let is_log_long = self.compaction.is_halfway_to_next_snapshot(&log);
+        let due_at = pending.due_at(state, disk, followers, is_log_long);
+        if state.now < due_at && !callers.wait_for_next_snapshot() {
             self.pending = Some(pending);
             return due_at;
         }

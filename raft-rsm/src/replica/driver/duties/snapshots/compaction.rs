@@ -92,8 +92,8 @@ impl Compaction {
         log.bytes.saturating_sub(self.floor_bytes) > self.allowed_growth_bytes(log)
     }
 
-    /// Returns whether the entries after the snapshot in progress are half the way to the next snapshot.
-    pub(crate) fn is_half_due_again(&self, log: &LogExtent) -> bool {
+    /// Returns whether the log has used half of its allowed growth since the snapshot in progress was begun.
+    pub(crate) fn is_halfway_to_next_snapshot(&self, log: &LogExtent) -> bool {
         log.bytes.saturating_sub(self.built_at_bytes) > self.allowed_growth_bytes(log) / 2
     }
 

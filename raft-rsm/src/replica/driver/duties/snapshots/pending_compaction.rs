@@ -30,24 +30,21 @@ impl PendingCompaction {
         PendingCompaction { snapshot, stored_at: state.now }
     }
 
-    /// Returns whether the wait may go on although the log has become long.
-    pub(super) fn ignores_size(&self, state: &State) -> bool {
-        let new_entries = state.node.last().index.0.saturating_sub(self.snapshot.last.index.0);
-        state.leads() && new_entries < NEW_ENTRIES_MIN
-    }
-
     pub(super) fn due_at(
         &self,
         state: &State,
         disk: &DiskSpace,
         followers: &Followers,
+        is_log_long: bool,
     ) -> Duration {
         let needs_entries = |peer: &PeerStatus| {
             peer.matched < self.snapshot.last.index
                 && peer.replication != Replication::Snapshot
                 && !followers.is_down(peer.id)
         };
-        let wait = if disk.is_full() || disk.free_bytes() < state.log_bytes {
+        let new_entries = state.node.last().index.0.saturating_sub(self.snapshot.last.index.0);
+        let size_ends_wait = is_log_long && (!state.leads() || new_entries >= NEW_ENTRIES_MIN);
+        let wait = if size_ends_wait || disk.is_full() || disk.free_bytes() < state.log_bytes {
             Duration::ZERO
         } else if !state.leads() {
             FOLLOWER_WAIT
@@ -67,12 +64,22 @@ mod tests {
     use super::*;
     use crate::replica::driver::fixtures::*;
 
-    /// Returns the wait after a snapshot of the whole log.
-    fn wait(state: &State, free_bytes: u64, followers: &Followers) -> Duration {
+    fn after_snapshot_of_whole_log(state: &State) -> PendingCompaction {
         let configuration = state.node.configuration().clone();
-        let snapshot = SnapshotMeta { last: state.node.last(), configuration };
+        PendingCompaction::new(SnapshotMeta { last: state.node.last(), configuration }, state)
+    }
+
+    fn wait(state: &State, free_bytes: u64, followers: &Followers) -> Duration {
         let disk = DiskSpace::new(Some(free_bytes));
-        PendingCompaction::new(snapshot, state).due_at(state, &disk, followers) - state.now
+        after_snapshot_of_whole_log(state).due_at(state, &disk, followers, false) - state.now
+    }
+
+    fn waits_with_long_log(
+        pending: &PendingCompaction,
+        state: &State,
+        followers: &Followers,
+    ) -> bool {
+        pending.due_at(state, &DiskSpace::new(Some(u64::MAX)), followers, true) > state.now
     }
 
     #[test]
@@ -97,5 +104,30 @@ mod tests {
         state.log_bytes = 1 << 30;
         assert_eq!(wait(&state, 1 << 31, &Followers::default()), FOLLOWER_WAIT);
         assert_eq!(wait(&state, 1 << 29, &Followers::default()), Duration::ZERO);
+    }
+
+    #[test]
+    fn long_log_ends_a_followers_wait() {
+        let state = follower();
+        let pending = after_snapshot_of_whole_log(&state);
+        assert!(!waits_with_long_log(&pending, &state, &Followers::default()));
+    }
+
+    #[test]
+    fn long_log_ends_a_leaders_wait_only_after_enough_new_entries() {
+        let (mut state, mut others) = leader_with_followers();
+        let mut followers = Followers::default();
+        followers.run(&state);
+        state.propose(command(0)).unwrap();
+        exchange(&mut state, &mut others[..1]);
+        followers.answered(NodeId(3), Incarnation(0), &state);
+        let pending = after_snapshot_of_whole_log(&state);
+
+        for _ in 0..NEW_ENTRIES_MIN {
+            assert!(waits_with_long_log(&pending, &state, &followers));
+            state.propose(command(1)).unwrap();
+            exchange(&mut state, &mut others[..1]);
+        }
+        assert!(!waits_with_long_log(&pending, &state, &followers));
     }
 }
