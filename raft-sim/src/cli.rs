@@ -4,25 +4,26 @@
 //! - `show.rs`: prints reports, summaries and replay commands.
 //! - `hosts.rs`: the command `raft-sim hosts`.
 //! - `html.rs`: writes the timeline of a run to a file.
+//! - `progress.rs`: shows how far a long run is.
 
 mod arguments;
 mod hosts;
 mod html;
+mod progress;
 mod show;
 
-use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
 use clap::Parser;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raft_rsm::StateMachine;
 
 use self::arguments::{Arguments, Seeds};
 #[doc(hidden)]
 pub use self::hosts::run_hosts;
+use self::progress::{SeedProgress, bar};
 pub use self::show::replay;
 use crate::plan::{Bounds, Plan};
 use crate::recorder::TraceTo;
@@ -34,9 +35,6 @@ use crate::workload::Workload;
 
 /// A run over many seeds stops after this many violations.
 const VIOLATIONS_MAX: usize = 10;
-
-/// How often progress is printed when stderr is not a terminal.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const VIOLATED: u8 = 1;
 const USAGE: u8 = 2;
@@ -163,31 +161,20 @@ fn many(
 ) -> Outcome {
     let bounds = arguments.bounds()?;
     let file = arguments.html()?;
-    let total = seeds.end - seeds.start;
-    let bar = bar(Some(total));
-    let is_terminal = std::io::stderr().is_terminal();
+    let progress = SeedProgress::new(seeds.end - seeds.start);
     let began = Instant::now();
-    let last_line = Mutex::new(began);
-    let progress = |done: u64, violations: usize| {
-        bar.set_message(format!("{violations} violations"));
-        bar.set_position(done);
-        let mut last = last_line.lock().unwrap_or_else(PoisonError::into_inner);
-        if !is_terminal && last.elapsed() >= PROGRESS_INTERVAL {
-            *last = Instant::now();
-            let _ = writeln!(std::io::stderr(), "{done} of {total} seeds, {violations} violations");
-        }
-    };
+    let update = |done, violations| progress.update(done, violations);
     // Prints each violation as soon as it is found. The summary lists the violations too, but is never
     // printed if the user interrupts the program.
     let found = |bad: &SeedViolation| {
         let text = show::violation(bad, &bounds, command);
-        bar.suspend(|| show::note(&text));
+        progress.bar.suspend(|| show::note(&text));
     };
     let jobs = arguments.jobs()?;
     let summary = subject
-        .run_all_reporting(seeds, &bounds, jobs, VIOLATIONS_MAX, &progress, &found)
+        .run_all_reporting(seeds, &bounds, jobs, VIOLATIONS_MAX, &update, &found)
         .map_err(|error| error.to_string())?;
-    bar.finish_and_clear();
+    progress.bar.finish_and_clear();
     show::summary(&summary, began.elapsed(), &bounds, command, arguments.json);
     let Some(first) = summary.violations.first() else { return Ok(true) };
     let file = file.map_or_else(|| html::default_file(folder, first.seed), Path::to_owned);
@@ -204,20 +191,4 @@ fn many(
 
 fn to_stdout() -> TraceTo {
     Arc::new(|line: &str| show::line(line))
-}
-
-/// A progress bar, which is hidden if stderr is not a terminal.
-fn bar(total: Option<u64>) -> ProgressBar {
-    if !std::io::stderr().is_terminal() {
-        return ProgressBar::with_draw_target(total, ProgressDrawTarget::hidden());
-    }
-    let bar = total.map_or_else(ProgressBar::new_spinner, ProgressBar::new);
-    let template = match total {
-        Some(_) => "{bar:30} {pos}/{len} seeds, {per_sec}, {eta} left, {msg}",
-        None => "{spinner} {msg}",
-    };
-    if let Ok(style) = ProgressStyle::with_template(template) {
-        bar.set_style(style);
-    }
-    bar
 }

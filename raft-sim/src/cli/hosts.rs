@@ -4,12 +4,15 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 use clap::Parser;
 use raft_rsm::host::GroupId;
 
 use super::arguments::parse_range;
+use super::progress::SeedProgress;
 use super::{USAGE, VIOLATED, html, show};
 use crate::Timeline;
 use crate::hosts::{Counts, Setup, run_groups, shrink, sweep};
@@ -103,8 +106,19 @@ pub fn run_hosts() -> ExitCode {
     let began = Instant::now();
     let count = seeds.end - seeds.start;
     let jobs = jobs.or(trace.then_some(NonZeroUsize::MIN));
-    let run_seed = |seed| run(Setup { traces: *trace, ..arguments.setup(seed) });
-    let (counts, failed) = sweep(seeds.clone(), jobs, &run_seed, &show::line);
+    let progress = SeedProgress::new(count);
+    let (done, violations) = (AtomicU64::new(0), AtomicUsize::new(0));
+    let run_seed = |seed| {
+        let result = run(Setup { traces: *trace, ..arguments.setup(seed) });
+        violations.fetch_add(usize::from(result.is_err()), Relaxed);
+        if !trace {
+            progress.update(done.fetch_add(1, Relaxed) + 1, violations.load(Relaxed));
+        }
+        result
+    };
+    let report = |text: &str| progress.bar.suspend(|| show::line(text));
+    let (counts, failed) = sweep(seeds.clone(), jobs, &run_seed, &report);
+    progress.bar.finish_and_clear();
     counts.iter().for_each(|(kind, count)| show::line(&format!("{count:>12}  {kind}")));
     show::line(&format!(
         "{count} seeds in {:.1?}, {} with a violation",
