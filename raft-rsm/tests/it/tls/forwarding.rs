@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::transport::{Connector, TcpConnector};
-use raft_rsm::{Access, NodeId, Principal, ProposeError, Role, block_on};
+use raft_rsm::{Access, NodeId, Principal, ProposeError, QueryError, Role, block_on};
 
 use super::harness::{Harness, PATIENCE, Sockets, patient_limits};
 
@@ -30,7 +30,12 @@ fn forwarded_command_has_the_rights_of_its_client(sockets: Sockets) {
     assert!(reader.contains("needs the role write"), "{reader}");
     let own = block_on(follower.forwarding().propose("private".to_owned()));
     assert_eq!(own, Ok("private".to_owned()), "the node's own command needs no authorization");
-    assert_eq!(block_on(follower.query(())), Ok(3));
+    // A follower gives up a read after three election timeouts, which a busy machine can exceed.
+    let count = test_support::eventually("an answer", || match block_on(follower.query(())) {
+        Err(QueryError::TimedOut) => None,
+        result => Some(result),
+    });
+    assert_eq!(count, Ok(3));
 }
 
 fn leader_checks_the_node_and_the_original_client(sockets: Sockets) {

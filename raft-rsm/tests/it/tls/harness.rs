@@ -238,6 +238,7 @@ impl Harness {
         }
         self.begun.insert(id);
         let options = options.limits(be_patient).tls(tls);
+        let options = options.options(|options| options.request_timeout = PATIENCE);
         let options = match self.sockets {
             Sockets::Std => options,
             #[cfg(feature = "tokio")]
