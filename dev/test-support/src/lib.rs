@@ -6,6 +6,7 @@
 mod chromium;
 mod cluster;
 mod dir;
+mod flag;
 pub mod http;
 mod length;
 mod namespaces;
@@ -20,6 +21,7 @@ mod wait;
 pub use self::chromium::Browser;
 pub use self::cluster::{NodeProcess, ProcessCluster};
 pub use self::dir::TestDir;
+pub use self::flag::SetOnDrop;
 pub use self::length::{is_long, seeds, short_or_long};
 pub use self::namespaces::unshare_options;
 pub use self::ports::{free_address, free_members, member_list};

@@ -96,15 +96,9 @@ struct Load {
 impl Load {
     /// Runs `work` under load. Returns the number of all acknowledged keys.
     fn during(&self, ports: &[String], work: impl FnOnce()) -> u64 {
-        struct Stop<'l>(&'l AtomicBool);
-        impl Drop for Stop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, Relaxed);
-            }
-        }
         self.must_stop.store(false, Relaxed);
         thread::scope(|scope| {
-            let _stop = Stop(&self.must_stop);
+            let _stop = test_support::SetOnDrop(&self.must_stop);
             (0..3).for_each(|_| drop(scope.spawn(|| self.run_client(ports))));
             work();
         });

@@ -163,7 +163,7 @@ fn killed_nodes_lose_and_double_no_command() {
     };
     thread::scope(|scope| {
         scope.spawn(|| block_on(join_all((0..16).map(load))));
-        let _ends_load = OnDrop(|| is_over.store(true, Ordering::Relaxed));
+        let _ends_load = test_support::SetOnDrop(&is_over);
         for round in 0..rounds {
             more_commands();
             let status = |id| block_on(client.status(NodeId(id))).ok()?.leader;
@@ -184,14 +184,6 @@ fn killed_nodes_lose_and_double_no_command() {
     let is_shipment = |row: &&Vec<Value>| row.len() == 5;
     assert_eq!(i64::try_from(dump.iter().filter(is_shipment).count()), Ok(shipped));
     println!("{rounds} rounds, {shipped} commands");
-}
-
-struct OnDrop<F: Fn()>(F);
-
-impl<F: Fn()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        self.0();
-    }
 }
 
 #[test]

@@ -208,17 +208,16 @@ fn wal_starts_again_although_queries_overlap() {
         }
     };
     let has_started_again = thread::scope(|scope| {
+        let _ends_queries = test_support::SetOnDrop(&is_done);
         // The durations differ, so that the queries do not end together.
         for millis in [41, 53, 67, 79] {
             scope.spawn(move || keep_querying(millis));
         }
-        let has_started_again = (0..20_000).any(|round| {
+        (0..20_000).any(|round| {
             apply(machine, &format!("UPDATE blobs SET data = zeroblob(100000 + {round})")).unwrap();
             machine.commit(b"frame").unwrap();
             salt() != first
-        });
-        is_done.store(true, Ordering::Relaxed);
-        has_started_again
+        })
     });
     assert!(has_started_again);
 }

@@ -10,7 +10,7 @@ use raft_rsm::{
     Begin, ClusterId, ConnectOptions, Database, NodeId, Raft, ServeOptions, StateMachine, block_on,
 };
 use raft_sqlite::{SqlMachine, Sqlite};
-use test_support::eventually;
+use test_support::{SetOnDrop, eventually};
 
 use crate::cluster::Nodes;
 use crate::sql::{CONTEXT, migrations};
@@ -109,6 +109,7 @@ fn writes_go_on_until_a_corrected_migration_is_in_force() {
         eventually("writes", || (added.load(Ordering::Relaxed) >= goal).then_some(()));
     };
     let corrected = thread::scope(|scope| {
+        let _ends_writer = SetOnDrop(&is_over);
         scope.spawn(|| {
             for id in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
                 nodes.add(id..=id);
@@ -128,7 +129,6 @@ fn writes_go_on_until_a_corrected_migration_is_in_force() {
             corrected.iter().all(|it| it.status().version == 2).then_some(())
         });
         wait_for_writes();
-        is_over.store(true, Ordering::Relaxed);
         corrected
     });
     let expected = format!("{}|1", added.into_inner());

@@ -268,7 +268,10 @@ fn refused_response_is_corrected_by_a_new_command() {
     let (site, mut old) = Site::new::<Old>();
     assert_says(&site.propose(&Old::Sell).unwrap_err(), &["docs/types.md"]);
     let reason = site.fail_upgrade::<_, InPlace>(&mut old);
-    assert_says(&reason, &["has diverged", "start the previous program; otherwise"]);
+    // The replay is refused only if the node had recorded the confirmed responses before it stopped.
+    let causes = ["gives other responses", "has diverged"];
+    assert!(causes.iter().any(|cause| reason.contains(cause)), "{reason}");
+    assert_says(&reason, &["start the previous program"]);
 
     let new = site.upgrade(&old);
     assert_eq!(site.propose(&New::Sell2), Ok(Some(New::Sold2 { note: None })));

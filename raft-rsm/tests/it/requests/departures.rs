@@ -11,7 +11,7 @@ use futures::StreamExt;
 use raft_rsm::{
     Context, MembershipChange, Options, QueryError, Raft, SnapshotView, StateMachine, block_on,
 };
-use test_support::{eventually, is_long, short_or_long};
+use test_support::{SetOnDrop, eventually, is_long, short_or_long};
 
 use super::site::{Kind, Site, on_both};
 
@@ -79,6 +79,7 @@ fn depart_once(kind: Kind, depart: Departure) {
     let acknowledged = AtomicU64::new(0);
     let must_stop = AtomicBool::new(false);
     thread::scope(|scope| {
+        let _ends_writers = SetOnDrop(&must_stop);
         let write = |follower: &Raft<Count>| {
             while !must_stop.load(Relaxed) {
                 let result = block_on(follower.forwarding().propose(()));
@@ -98,7 +99,6 @@ fn depart_once(kind: Kind, depart: Departure) {
         goes_on();
         depart(&site, leader);
         goes_on();
-        must_stop.store(true, Relaxed);
     });
     assert_eq!(block_on(followers[0].query(())), Ok(acknowledged.into_inner()));
     assert_eq!(followers[0].status().term, before.term.next());
