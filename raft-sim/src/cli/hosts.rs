@@ -107,7 +107,8 @@ pub fn run_hosts() -> ExitCode {
     let count = seeds.end - seeds.start;
     let jobs = jobs.or(trace.then_some(NonZeroUsize::MIN));
     let progress = SeedProgress::new(count);
-    let (done, violations) = (AtomicU64::new(0), AtomicUsize::new(0));
+    let done = AtomicU64::new(0);
+    let violations = AtomicUsize::new(0);
     let run_seed = |seed| {
         let result = run(Setup { traces: *trace, ..arguments.setup(seed) });
         violations.fetch_add(usize::from(result.is_err()), Relaxed);
