@@ -269,9 +269,11 @@ fn refused_response_is_corrected_by_a_new_command() {
     assert_says(&site.propose(&Old::Sell).unwrap_err(), &["docs/types.md"]);
     let reason = site.fail_upgrade::<_, InPlace>(&mut old);
     // The replay is refused only if the node had recorded the confirmed responses before it stopped.
-    let causes = ["gives other responses", "has diverged"];
-    assert!(causes.iter().any(|cause| reason.contains(cause)), "{reason}");
-    assert_says(&reason, &["start the previous program"]);
+    if reason.contains("gives other responses") {
+        assert_says(&reason, &["start the previous program"]);
+    } else {
+        assert_says(&reason, &["has diverged", "start the previous program; otherwise"]);
+    }
 
     let new = site.upgrade(&old);
     assert_eq!(site.propose(&New::Sell2), Ok(Some(New::Sold2 { note: None })));
