@@ -449,7 +449,7 @@ pub trait Connector: Send + Sync + 'static {
     }
 
     /// Asks the node at `address` for its identity. Waits for at most `deadline`. The
-    /// node may belong to any cluster.
+    /// node may belong to any cluster. Calls for one address may overlap, and may be dropped before they end.
     ///
     /// # Errors
     /// The node did not answer. The request has no effect. The default implementation always fails,

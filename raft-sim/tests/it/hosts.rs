@@ -53,6 +53,12 @@ fn received_database_is_saved_when_the_disk_has_room_again() {
     run_groups(Setup::draw(191), |_| ()).unwrap();
 }
 
+/// In this run, an isolated host loses its disk, and a leader hands over to it just after its return.
+#[test]
+fn wiped_host_succeeds_a_departing_leader_in_time() {
+    run_groups(Setup::draw(21_000_068), |_| ()).unwrap();
+}
+
 /// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]

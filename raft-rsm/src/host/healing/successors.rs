@@ -16,6 +16,7 @@ use futures::stream::FuturesUnordered;
 use raft_core::NodeId;
 
 use super::{Healer, TICK};
+use crate::Identity;
 use crate::runtime::within;
 
 /// The number of replicas whose configurations decide on the addresses.
@@ -68,17 +69,39 @@ impl Healer {
         let parts = &self.groups.parts;
         let session = parts.routes.host.contacts.session(host);
         let asked = address.map(|address| (address.clone(), session.number, session.is_open));
-        let may_lock_out = pin.is_set && !session.is_open;
-        if asked == pin.asked && !may_lock_out {
+        if asked == pin.asked && !self.may_lock_out(host, pin) {
             return;
         }
         let found = match address {
-            Some(address) => parts.hosts.connector.identify(address, ANSWER_WAIT).await.ok(),
+            Some(address) => self.identify(host, address, pin).await,
             None => None,
         };
         let found = found.filter(|it| it.node == host && it.cluster == parts.identity.cluster);
         if parts.routes.pin(host, found.map(|it| it.incarnation)) {
             *pin = Pin { asked, is_set: found.is_some() };
         }
+    }
+
+    fn may_lock_out(&self, host: NodeId, pin: &Pin) -> bool {
+        pin.is_set && !self.is_in_contact(host)
+    }
+
+    /// Asks which process listens at `address`. Returns `None` if a call fails before any has succeeded.
+    ///
+    /// A call to a machine that is down may get no answer, even if the machine returns a moment later with a new
+    /// disk. So while the pin may lock that machine out, each tick adds a call. The earlier calls continue, because
+    /// an answer over a slow link can take longer than a tick.
+    async fn identify(&self, host: NodeId, address: &str, pin: &Pin) -> Option<Identity> {
+        let ends_at = self.runtime.now().saturating_add(ANSWER_WAIT);
+        let mut calls = FuturesUnordered::new();
+        while self.runtime.now() < ends_at {
+            if calls.is_empty() || self.may_lock_out(host, pin) {
+                calls.push(self.groups.parts.hosts.connector.identify(address, ANSWER_WAIT));
+            }
+            if let Some(result) = within(&*self.runtime, TICK, calls.select_next_some()).await {
+                return result.ok();
+            }
+        }
+        None
     }
 }

@@ -56,6 +56,25 @@ fn silent_host_does_not_delay_the_contact_with_a_wiped_one() {
 }
 
 #[test]
+fn lost_call_does_not_delay_the_contact_with_a_wiped_host() {
+    with_groups(3, 1, |world, _| {
+        Box::pin(async move {
+            for tenths in [8, 11, 14, 17] {
+                world.sleep(5 * SECOND).await;
+                world.isolate(ONE);
+                world.sleep(SECOND * tenths / 10).await;
+                world.crash(ONE, Crash::PowerLost);
+                world.network.heal();
+                world.wipe(ONE);
+                world.sleep(SECOND * 6 / 10).await;
+                assert_eq!(world.host(TWO).unwrap().status().without_contact, []);
+                world.until(20 * SECOND, || world.check()).await;
+            }
+        })
+    });
+}
+
+#[test]
 fn host_without_a_majority_creates_nothing_and_says_so() {
     with_groups(3, 2, |world, _| {
         Box::pin(async move {
