@@ -6,8 +6,8 @@
 //! a committed entry, and the checkers would report a loss that Raft cannot prevent.
 //!
 //! One gap remains. A *founder* is one of the first voters of a group, and `hosts --check` cannot see a
-//! founder that has not started yet. So a new group can still lose its majority: see
-//! [`World::lost_founders`].
+//! founder that has not started yet, or that was lost before the others started. So a new group can still lose
+//! its majority: see [`World::lost_founders`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -80,7 +80,7 @@ impl World {
     }
 
     /// Detects a group that has no majority for two reasons together: one voter has lost data, and another is
-    /// a founder that has never started. Returns the hosts of the unavailable voters of such a group.
+    /// a founder that `hosts --check` could not see. Returns the hosts of the unavailable voters of such a group.
     pub(super) fn lost_founders(&self, id: GroupId) -> Option<Vec<NodeId>> {
         let statuses = self.watch.statuses(id);
         let newest = statuses.values().max_by_key(|status| status.last)?;
@@ -95,7 +95,7 @@ impl World {
         let is_lost = |voter: &&Member| missing.contains(&voter.id) || has_lost_data(voter);
         let lost = Vec::from_iter(voters.iter().filter(is_lost));
         let has_both_causes = lost.iter().any(|it| has_lost_data(it))
-            && lost.iter().any(|it| !self.watch.has_started(id, it));
+            && lost.iter().any(|it| self.watch.was_never_visible(id, it));
         (has_both_causes && lost.len() * 2 >= voters.len())
             .then(|| lost.iter().map(|it| it.id).collect())
     }
@@ -151,6 +151,7 @@ impl World {
     }
 
     fn note_lost_replicas(&self, id: NodeId) {
+        self.watch.lost_data(id);
         lock(&self.lost_replicas).extend((!self.setup.heals).then_some(id));
     }
 
@@ -235,8 +236,8 @@ impl World {
     pub fn roll_back(&self, id: NodeId, verifies: bool) {
         self.crash(id, Crash::Killed);
         self.disks[&id].restore(lock(&self.copy).take().unwrap());
-        self.watch.rolled_back(id);
         self.note_lost_replicas(id);
+        self.watch.rolled_back(id);
         lock(&self.verifying).extend(verifies.then_some(id));
         lock(&self.verified).remove(&id);
         self.start(id);

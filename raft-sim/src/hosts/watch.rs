@@ -93,6 +93,8 @@ struct Group {
     /// Two configurations: that of the group's first leader, and that of the leader whose status has changed
     /// most recently.
     configurations: Option<(Configuration, Configuration)>,
+    /// The founder whose host lost data before any other replica had started.
+    lost_alone: Option<Incarnation>,
     totals: Totals,
 }
 
@@ -115,7 +117,16 @@ impl Default for Group {
             Box::new(LeaderCompleteness),
             Box::new(Durability::default()),
         ];
-        Group { view, checkers, incarnations, running, started, configurations, totals }
+        Group {
+            view,
+            checkers,
+            incarnations,
+            running,
+            started,
+            configurations,
+            lost_alone: None,
+            totals,
+        }
     }
 }
 
@@ -342,8 +353,16 @@ impl Watch {
         self.with(id, |group| group.missing_founders())
     }
 
-    pub(super) fn has_started(&self, id: GroupId, member: &Member) -> bool {
-        self.with(id, |group| member.incarnation.is_none_or(|it| group.started.contains(&it)))
+    pub(super) fn lost_data(&self, host: NodeId) {
+        for group in lock(&self.groups).values_mut().filter(|it| it.started.len() == 1) {
+            group.lost_alone = group.incarnations.get(&host).copied().or(group.lost_alone);
+        }
+    }
+
+    /// Returns whether `member` has never started, or was lost before any other replica had started.
+    pub(super) fn was_never_visible(&self, id: GroupId, member: &Member) -> bool {
+        let Some(own) = member.incarnation else { return false };
+        self.with(id, |group| !group.started.contains(&own) || group.lost_alone == Some(own))
     }
 
     /// Returns whether `host` is allowed to lose its data. The result is false while a group has a missing

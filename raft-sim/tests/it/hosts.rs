@@ -59,6 +59,14 @@ fn wiped_host_succeeds_a_departing_leader_in_time() {
     run_groups(Setup::draw(21_000_068), |_| ()).unwrap();
 }
 
+/// In this run, a host loses its disk while it has the only founder of a group. The hosts pass their check before
+/// the other founders start. A second host then loses data before the first election.
+#[test]
+fn hosts_report_a_new_group_that_has_lost_two_founders() {
+    let counts = run_groups(Setup::draw(22_001_496), |_| ()).unwrap();
+    assert!(counts.contains_key("groups that lose their majority during their creation"));
+}
+
 /// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
