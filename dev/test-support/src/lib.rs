@@ -15,6 +15,7 @@ mod process;
 pub mod proxy;
 mod ran;
 pub mod released;
+mod seed;
 mod skip;
 mod wait;
 
@@ -27,6 +28,7 @@ pub use self::namespaces::unshare_options;
 pub use self::ports::{free_address, free_members, member_list};
 pub use self::process::{Process, is_ignored, signal};
 pub use self::ran::Ran;
+pub use self::seed::{generator, quickcheck, seed};
 pub use self::skip::skip;
 pub use self::wait::{TIME_LIMIT, eventually};
 

@@ -8,7 +8,6 @@ mod watching;
 
 use std::time::Duration;
 
-use quickcheck::QuickCheck;
 use raft_rsm::raft_core::{LogIndex, Term};
 
 use super::*;
@@ -233,7 +232,7 @@ fn restore_survives_random_and_oversized_images() {
         image.extend_from_slice(&bytes);
         restored(&image).is_err() || (leases == 0 && keys == 0 && bytes.is_empty())
     }
-    QuickCheck::new().quickcheck(random_bytes as fn(Vec<u8>, u8, u8) -> bool);
+    test_support::quickcheck().quickcheck(random_bytes as fn(Vec<u8>, u8, u8) -> bool);
     let mut huge = b"KVSTORE\x02".to_vec();
     huge.extend_from_slice(&[0; 24]);
     huge.extend_from_slice(&u64::MAX.to_le_bytes());

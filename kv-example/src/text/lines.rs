@@ -126,7 +126,6 @@ impl<R: BufRead> Iterator for Lines<R> {
 
 #[cfg(test)]
 mod tests {
-    use quickcheck::QuickCheck;
 
     use super::*;
 
@@ -174,7 +173,7 @@ mod tests {
             }
             count == lines.len() as u64 && again == text
         }
-        QuickCheck::new().quickcheck(joined as fn(Vec<u8>) -> bool);
+        test_support::quickcheck().quickcheck(joined as fn(Vec<u8>) -> bool);
     }
 
     #[test]

@@ -51,11 +51,10 @@ impl Median {
 
 #[cfg(test)]
 mod tests {
-    use quickcheck::quickcheck;
 
     use super::*;
 
-    quickcheck! {
+    test_support::properties! {
         fn median_matches_a_sorted_list(changes: Vec<(u8, Option<usize>)>) -> bool {
             let mut median = Median::default();
             let mut plain = Vec::new();

@@ -135,7 +135,6 @@ impl<T: Ord + Copy> Default for Barred<T> {
 
 #[cfg(test)]
 mod tests {
-    use quickcheck::quickcheck;
 
     use super::*;
 
@@ -152,7 +151,7 @@ mod tests {
         }
     }
 
-    quickcheck! {
+    test_support::properties! {
         fn first_for_returns_the_first_item_for_a_worker(changes: Vec<(u8, u8)>) -> bool {
             let mut offers = Offers::default();
             let mut plain = std::collections::BTreeMap::new();

@@ -160,7 +160,6 @@ fn memchr(bytes: &[u8]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use quickcheck::quickcheck;
 
     use super::*;
     use crate::data::Stores;
@@ -178,7 +177,7 @@ mod tests {
         at.try_into().unwrap()
     }
 
-    quickcheck! {
+    test_support::properties! {
         fn splits_divide_lines_without_gap_or_overlap(
             lines: Vec<u8>, split_bytes: u8, read_bytes: u8
         ) -> bool {

@@ -143,8 +143,6 @@ fn divided(line: &[u8]) -> Option<(&[u8], u64, &[u8])> {
 mod tests {
     use std::sync::LazyLock;
 
-    use quickcheck::QuickCheck;
-
     use super::*;
 
     fn compare(one: &[u8], other: &[u8]) -> Ordering {
@@ -191,6 +189,6 @@ mod tests {
             })
         }
         let cases = test_support::short_or_long(5, 100);
-        QuickCheck::new().tests(cases).quickcheck(holds as fn(Vec<Vec<u8>>) -> bool);
+        test_support::quickcheck().tests(cases).quickcheck(holds as fn(Vec<Vec<u8>>) -> bool);
     }
 }

@@ -42,7 +42,6 @@ fn words_of(text: &str, found: &mut impl FnMut(&str)) {
 
 #[cfg(test)]
 mod tests {
-    use quickcheck::quickcheck;
 
     use super::*;
 
@@ -67,7 +66,7 @@ mod tests {
         assert_eq!(all("a \u{5b0}b\u{3000}\u{5b0}"), ["a", "\u{5b0}", "b", "\u{5b0}"]);
     }
 
-    quickcheck! {
+    test_support::properties! {
         fn words_are_the_same_without_splitting_at_spaces(text: String) -> bool {
             let words = text.unicode_words();
             let expected = words.map(|word| word.trim().nfc().collect::<String>());

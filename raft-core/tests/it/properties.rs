@@ -8,7 +8,7 @@ mod fixed_stories;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quickcheck::{Arbitrary, Gen, QuickCheck};
+use quickcheck::{Arbitrary, Gen};
 use raft_core::{
     AppendOutcome, Configuration, Effects, Entry, EntryId, Envelope, Incarnation, Input, Lease,
     LogIndex, Member, Message, Node, NodeId, Options, Payload, ReadOutcome, Restored, Term,
@@ -469,7 +469,7 @@ fn check(configuration: Configuration, spares: u64, stories: u64) -> Happened {
         happened.lock().unwrap().add(&told);
     };
     let stories = std::env::var("STORIES").ok().and_then(|n| n.parse().ok()).unwrap_or(stories);
-    QuickCheck::new().tests(stories).max_tests(stories).quickcheck(Fixed(property));
+    test_support::quickcheck().tests(stories).max_tests(stories).quickcheck(Fixed(property));
     let all = *all.lock().unwrap();
     if std::env::var_os("SHOW").is_some() {
         println!("{all:#?}");
@@ -643,5 +643,7 @@ fn random_absurd_messages_cause_no_panic() {
         }
         true
     }
-    QuickCheck::new().tests(2_000).quickcheck(survives as fn(Vec<ArbitraryEnvelope>, bool) -> bool);
+    test_support::quickcheck()
+        .tests(2_000)
+        .quickcheck(survives as fn(Vec<ArbitraryEnvelope>, bool) -> bool);
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quickcheck::{Arbitrary, Gen, QuickCheck};
+use quickcheck::{Arbitrary, Gen};
 use raft_core::{Configuration, NodeId, Options, Role};
 
 use crate::harness::*;
@@ -161,7 +161,7 @@ fn election_ends_as_soon_as_the_votes_decide_it() {
             assert_eq!(replica.node.role(), elected(sets, granted, denied), "{sets:?}");
         }
     }
-    QuickCheck::new().tests(3_000).quickcheck(decide as fn(Arrivals));
+    test_support::quickcheck().tests(3_000).quickcheck(decide as fn(Arrivals));
 }
 
 #[test]
@@ -200,5 +200,5 @@ fn acknowledgements_in_any_order_commit_what_a_quorum_holds() {
             }
         }
     }
-    QuickCheck::new().tests(3_000).quickcheck(commit as fn(Arrivals));
+    test_support::quickcheck().tests(3_000).quickcheck(commit as fn(Arrivals));
 }

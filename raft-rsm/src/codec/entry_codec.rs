@@ -244,7 +244,7 @@ mod tests {
                 Err(_) => input == bytes,
             }
         }
-        quickcheck::quickcheck(property as fn(Vec<u8>) -> bool);
+        test_support::quickcheck().quickcheck(property as fn(Vec<u8>) -> bool);
     }
 
     #[test]

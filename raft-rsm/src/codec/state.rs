@@ -332,7 +332,7 @@ mod tests {
         }
     }
 
-    quickcheck::quickcheck! {
+    test_support::properties! {
         fn any_image_is_refused_or_written_back(image: Vec<u8>) -> bool {
             restored(&image).ok().is_none_or(|state| image_of(&state).len() <= image.len())
         }

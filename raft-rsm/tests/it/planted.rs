@@ -1,12 +1,9 @@
-//! One planted fault for each rule of the conformance suites. Each suite also runs without a fault.
+//! One planted fault for each rule of the suite for storages. The suite also runs without a fault.
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "each place knows only its own faults")]
 
-mod messages;
 mod storage;
 mod storage_files;
-mod streams;
-mod transport;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

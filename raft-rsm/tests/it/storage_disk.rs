@@ -8,16 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 // The unit tests of the shared log include this file too, and have no crate `raft_rsm`.
 use super::fs::{File, FileSystem, Lock};
+use test_cluster::mix;
 
 const SECTOR_BYTES: usize = 64;
-
-/// Returns the number that SplitMix64 generates from `seed`.
-pub(crate) fn mix(seed: u64) -> u64 {
-    let z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
 
 /// All clones share the same disk.
 #[derive(Clone, Debug)]

@@ -11,9 +11,8 @@ use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, block_on, with_causes};
 use redb::{ReadableDatabase, ReadableTableMetadata, TableDefinition};
+use test_cluster::{Command, Counter, assert_fails};
 
-use crate::cluster::{Command, Counter};
-use crate::hosts::assert_fails;
 use crate::storage_disk::resize;
 use crate::storage_file::check::append;
 use crate::storage_stand::InlineRuntime;

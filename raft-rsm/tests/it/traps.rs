@@ -12,13 +12,14 @@ use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::transport::Transport;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, Options, QueryError, Raft, Runtime};
+use test_cluster::{Command, Counter, MemoryCluster};
 
-use crate::cluster::{Cluster, Command, Counter, on_both_runtimes};
 use crate::fakes::{Hooked, Work};
+use crate::runtimes::on_each_runtime;
 use crate::storage_disk::TestDisk;
 use crate::storage_stand::{create, open, options};
 
-on_both_runtimes! {
+on_each_runtime! {
     pending_queries_end_when_their_leader_stops_leading
     snapshot_requested_during_another_gets_the_next_one
     log_growth_during_a_snapshot_is_compacted
@@ -29,7 +30,7 @@ type On = Arc<dyn Runtime>;
 /// raft-rs #167 and #332: reads were dropped without an answer.
 fn pending_queries_end_when_their_leader_stops_leading(runtime: On) {
     for stops in [false, true] {
-        let cluster = Cluster::new(3, Arc::clone(&runtime));
+        let cluster = MemoryCluster::new(3, Arc::clone(&runtime));
         let old = cluster.leader();
         cluster.network.isolate(old);
         let mut queries = join_all((0..20).map(|_| cluster.raft(old).query(())));
@@ -82,7 +83,7 @@ impl Gate {
 }
 
 /// Returns a cluster of one node. Its snapshots are written only after the gate was opened.
-fn held(runtime: On, change: fn(&mut Options)) -> (Cluster, Arc<Gate>) {
+fn held(runtime: On, change: fn(&mut Options)) -> (MemoryCluster, Arc<Gate>) {
     let gate = Arc::new(Gate::default());
     let shared = Arc::clone(&gate);
     let held = Hooked::new(runtime).on_work(move |name, work| {
@@ -96,7 +97,7 @@ fn held(runtime: On, change: fn(&mut Options)) -> (Cluster, Arc<Gate>) {
         });
         Some(delayed)
     });
-    (Cluster::with(1, Arc::new(held), change), gate)
+    (MemoryCluster::with(1, Arc::new(held), change), gate)
 }
 
 /// openraft #1829: a request for a snapshot was lost while another snapshot was being built.

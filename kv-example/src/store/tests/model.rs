@@ -142,7 +142,7 @@ fn store_replica_and_watch_agree_with_model() {
         assert_eq!(stores[0].state, stores[1].state);
         all(&stores[0], limit) == oracle.keys
     }
-    QuickCheck::new().quickcheck(agrees as fn(Vec<Step>, u8, u8, u8) -> bool);
+    test_support::quickcheck().quickcheck(agrees as fn(Vec<Step>, u8, u8, u8) -> bool);
 }
 
 /// Reads all keys, with a few keys per page.
@@ -168,5 +168,5 @@ fn commands_round_trip_through_encoding() {
         let bytes = postcard::to_stdvec(&command).unwrap();
         postcard::from_bytes::<Command>(&bytes).unwrap() == command
     }
-    QuickCheck::new().quickcheck(round_trip as fn(Step) -> bool);
+    test_support::quickcheck().quickcheck(round_trip as fn(Step) -> bool);
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quickcheck::{Arbitrary, Gen, QuickCheck};
+use quickcheck::{Arbitrary, Gen};
 
 use super::images::restored;
 use super::*;
@@ -203,7 +203,10 @@ fn play(steps: Vec<Step>) -> bool {
 
 #[test]
 fn coordinator_matches_the_reference_model() {
-    let generator = Gen::new(150);
+    let generator = test_support::generator(150);
     let cases = test_support::short_or_long(40, 400);
-    QuickCheck::new().rng(generator).tests(cases).quickcheck(play as fn(Vec<Step>) -> bool);
+    test_support::quickcheck()
+        .rng(generator)
+        .tests(cases)
+        .quickcheck(play as fn(Vec<Step>) -> bool);
 }

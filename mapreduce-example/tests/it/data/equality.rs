@@ -3,7 +3,6 @@
 
 use mapreduce_example::data::{Stores, splits};
 use mapreduce_example::execute::Limits;
-use quickcheck::QuickCheck;
 use tempfile::tempdir;
 use test_support::short_or_long;
 
@@ -158,7 +157,7 @@ fn results_equal_sequential_run_on_random_text() {
     }
     let like_cyrillic = vec![0, 8, 7, 8, 6, 8];
     assert!(holds(like_cyrillic, Vec::new(), 9, 9, 0));
-    QuickCheck::new()
+    test_support::quickcheck()
         .tests(short_or_long(3, 100))
         .quickcheck(holds as fn(Vec<u8>, Vec<u8>, u8, u8, u16) -> bool);
 }

@@ -1,4 +1,4 @@
-use quickcheck::{Arbitrary, Gen, quickcheck};
+use quickcheck::{Arbitrary, Gen};
 use raft_core::{Configuration, Entry, Member, Payload};
 
 use super::*;
@@ -126,7 +126,7 @@ fn encoded(packet: &Packet) -> Vec<u8> {
     out.to_vec()
 }
 
-quickcheck! {
+test_support::properties! {
     fn packet_survives_encoding(packet: AnyPacket) -> bool {
         decode_packet(encoded(&packet.0).into()) == Ok(packet.0)
     }
@@ -214,6 +214,6 @@ fn packet_decoder_refuses_truncated_packet() {
         (0..bytes.len() - payload).all(|len| decode_packet(bytes.slice(..len)).is_err())
     }
     // The size limits each list and text. The work grows with the square of a packet's length.
-    let sizes = Gen::new(test_support::short_or_long(8, 100));
-    quickcheck::QuickCheck::new().rng(sizes).tests(100).quickcheck(holds as fn(AnyPacket) -> bool);
+    let sizes = test_support::generator(test_support::short_or_long(8, 100));
+    test_support::quickcheck().rng(sizes).tests(100).quickcheck(holds as fn(AnyPacket) -> bool);
 }

@@ -280,7 +280,7 @@ fn arbitrary(numbers: &[u8]) -> CommandShapes {
     CommandShapes { latest_version: 2, shape: Shape { nodes: nodes.collect() } }
 }
 
-quickcheck::quickcheck! {
+test_support::properties! {
     fn any_graphs_are_refused_in_both_directions_or_none(numbers: Vec<u8>, at: usize, value: u8) -> bool {
         let mut edited = numbers.clone();
         edited.iter_mut().skip(at % numbers.len().max(1)).take(1).for_each(|it| *it = value);

@@ -154,7 +154,7 @@ mod tests {
                 assert_eq!(copy, table);
             }
         }
-        quickcheck::quickcheck(check as fn(_));
+        test_support::quickcheck().quickcheck(check as fn(_));
     }
 
     #[test]

@@ -417,5 +417,5 @@ fn restored_table_behaves_like_the_original() {
         }
         true
     }
-    quickcheck::quickcheck(property as fn(Vec<Step>) -> bool);
+    test_support::quickcheck().quickcheck(property as fn(Vec<Step>) -> bool);
 }

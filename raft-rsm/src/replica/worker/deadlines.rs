@@ -109,6 +109,6 @@ mod tests {
 
     #[test]
     fn each_deadline_passes_once_and_in_time() {
-        quickcheck::quickcheck(equals_a_plain_table as fn(_));
+        test_support::quickcheck().quickcheck(equals_a_plain_table as fn(_));
     }
 }

@@ -45,7 +45,7 @@ mod tests {
     const MIN: Duration = Duration::from_millis(20);
     const MAX: Duration = Duration::from_secs(1);
 
-    quickcheck::quickcheck! {
+    test_support::properties! {
         fn backoff_waits_between_half_and_full_step(draws: Vec<u64>) -> bool {
             let mut backoff = Backoff::new(MIN, MAX);
             let mut step = MIN;

@@ -409,7 +409,7 @@ mod tests {
         fn property(bytes: Vec<u8>) -> bool {
             decode(&bytes, 3).is_ok_and(|frames| frames.is_empty()) || decode(&bytes, 3).is_err()
         }
-        quickcheck::quickcheck(property as fn(Vec<u8>) -> bool);
+        test_support::quickcheck().quickcheck(property as fn(Vec<u8>) -> bool);
     }
 
     #[test]

@@ -366,7 +366,7 @@ mod tests {
         assert_eq!(Hello::decode(out.freeze()), Err(NoHandshake), "a client has no address");
     }
 
-    quickcheck::quickcheck! {
+    test_support::properties! {
         fn handshake_decoders_do_not_panic(bytes: Vec<u8>) -> bool {
             // The test fails only if a decoder panics.
             let _ = (Hello::decode(bytes.clone().into()), HelloAnswer::decode(bytes.into()));

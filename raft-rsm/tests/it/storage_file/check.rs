@@ -15,8 +15,8 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions, Inspection, StorageErro
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Begin, ClusterId, Options, Raft, StopReason, Storage, with_causes};
 use tempfile::TempDir;
+use test_cluster::{Command, Counter};
 
-use crate::cluster::{Command, Counter};
 use crate::storage_disk::TestDisk;
 use crate::storage_repair::{Peer, peer_of};
 use crate::storage_stand::{self, InlineRuntime};

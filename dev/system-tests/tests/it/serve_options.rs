@@ -1,0 +1,226 @@
+//! Tests of `ServeOptions`, which starts a replica with options and a runtime that the caller
+//! chooses.
+
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier, Mutex};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use raft_rsm::runtime::{Runtime, ThreadRuntime};
+use raft_rsm::storage::FileStorageOptions;
+use raft_rsm::storage::fs::StdFileSystem;
+use raft_rsm::{
+    Admission, Begin, Cluster, ClusterId, ConnectOptions, Context, Identity, Incarnation, NodeId,
+    ProposeError, Raft, ServeError, ServeOptions, SnapshotView, StartError, StateMachine, block_on,
+};
+use test_cluster::{Command, Counter};
+
+use crate::fakes::Identifying;
+
+/// Returns a cluster of one node with a free port.
+fn alone() -> Cluster {
+    test_support::free_members(1).parse().expect("a cluster")
+}
+
+fn serve(options: ServeOptions) -> Result<Raft<Counter>, ServeError> {
+    block_on(options.serve(Counter::default()))
+}
+
+#[test]
+fn served_replica_uses_changed_options() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = |begin| {
+        ServeOptions::new(&cluster, NodeId(1), dir.path(), begin)
+            .runtime(Arc::new(ThreadRuntime::new()))
+    };
+    let contradiction = options(Begin::Anew).heartbeat_interval(Duration::from_secs(5));
+    let refused = serve(contradiction).expect_err("the interval is longer than the timeout");
+    assert!(matches!(refused, ServeError::Start(StartError::Restore(_))), "{refused}");
+
+    let large = options(Begin::Again).limits(|limits| limits.frame_bytes_max = 1024);
+    let refused = serve(large).expect_err("no packet fits into a frame");
+    assert!(matches!(refused, ServeError::Start(StartError::Options(_))), "{refused}");
+
+    // `election_timeout` also raises `write_stall_max`. Otherwise the node would refuse to start
+    // with such a long election timeout.
+    let patient = options(Begin::Again).election_timeout(Duration::from_secs(60));
+    let raft = serve(patient.options(|options| options.requests_pending_max = 0)).expect("served");
+    assert_eq!(block_on(raft.propose(Command::Inc)), Err(ProposeError::Busy));
+    block_on(raft.shutdown());
+}
+
+#[test]
+fn start_with_wrong_begin_names_the_right_one() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let start = |begin| serve(ServeOptions::new(&cluster, NodeId(1), dir.path().join("1"), begin));
+    let refused = start(Begin::Again).expect_err("there is no data").to_string();
+    assert!(refused.contains("Begin::Anew") && refused.contains("Begin::Join"), "{refused}");
+    let raft = start(Begin::Anew).expect("served");
+    block_on(raft.shutdown());
+    for begin in [Begin::Anew, Begin::Join] {
+        let refused = start(begin).expect_err("there is data").to_string();
+        assert!(refused.contains("Begin::Again"), "{refused}");
+    }
+}
+
+#[test]
+fn failed_first_start_can_be_repeated() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let start = || serve(ServeOptions::new(&cluster, NodeId(1), dir.path().join("1"), Begin::Anew));
+    let taken = TcpListener::bind(cluster.address(NodeId(1)).expect("a member")).expect("free");
+    let refused = start().expect_err("the port is taken");
+    assert!(matches!(refused, ServeError::Bind(_)), "{refused}");
+    drop(taken);
+    block_on(start().expect("served").shutdown());
+}
+
+/// A runtime that holds a port until its first sleep.
+struct HoldingPort {
+    port: Mutex<Option<TcpListener>>,
+    threads: ThreadRuntime,
+}
+
+impl Runtime for HoldingPort {
+    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.threads.spawn(name, task);
+    }
+
+    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
+        self.threads.spawn_blocking(name, work);
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        *self.port.lock().expect("not poisoned") = None;
+        self.threads.sleep(duration)
+    }
+
+    fn now(&self) -> Duration {
+        self.threads.now()
+    }
+
+    fn random(&self) -> u64 {
+        self.threads.random()
+    }
+}
+
+#[test]
+fn start_waits_for_a_port_that_is_being_released() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let port = TcpListener::bind(cluster.address(NodeId(1)).expect("a member")).expect("free");
+    let runtime = HoldingPort { port: Mutex::new(Some(port)), threads: ThreadRuntime::new() };
+    let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
+    block_on(serve(options.runtime(Arc::new(runtime))).expect("served").shutdown());
+}
+
+/// For the command `true`, the admission waits twice at the barrier.
+struct BlockingAdmission(Arc<Barrier>);
+
+impl StateMachine for BlockingAdmission {
+    type Command = bool;
+    type Response = ();
+    type Query = ();
+    type Answer = ();
+
+    fn admission(&self) -> Admission<bool> {
+        let barrier = Arc::clone(&self.0);
+        Arc::new(move |blocks| {
+            if *blocks {
+                barrier.wait();
+                barrier.wait();
+            }
+            Ok(())
+        })
+    }
+
+    fn apply(&mut self, _: &Context, _: bool) {}
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&())
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn blocked_admission_stops_neither_node_nor_other_clients() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let barrier = Arc::new(Barrier::new(2));
+    let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
+    let raft = block_on(options.serve(BlockingAdmission(Arc::clone(&barrier)))).expect("served");
+    let patience = Duration::from_secs(30);
+    let clients = ConnectOptions::new(&cluster).deadline(patience).call_timeout(patience);
+    let propose = move |blocks| block_on(clients.connect::<BlockingAdmission>().propose(&blocks));
+    assert_eq!(propose(false), Ok(()));
+    let propose_elsewhere = propose.clone();
+    std::thread::spawn(move || propose_elsewhere(true));
+    barrier.wait();
+    assert_eq!(propose(false), Ok(()));
+    barrier.wait();
+    block_on(raft.shutdown());
+}
+
+#[test]
+fn node_can_join_while_the_others_start() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = FileStorageOptions::new(dir.path(), None, NodeId(3));
+    // The first attempt to reach the other node fails, because that node is still starting.
+    let is_starting = AtomicBool::new(true);
+    let others = Identifying::new(move |_| {
+        if is_starting.swap(false, Ordering::Relaxed) {
+            return Err("connection refused");
+        }
+        Ok(Identity { cluster: ClusterId(7), node: NodeId(1), incarnation: Incarnation(1) })
+    });
+    let fs = Arc::new(StdFileSystem);
+    let runtime = Arc::new(ThreadRuntime::new());
+    let storage = block_on(Begin::Join.storage(&cluster, options, &others, fs, runtime));
+    assert_eq!(storage.expect("joined").identity().cluster, ClusterId(7));
+}
+
+#[test]
+fn start_on_data_of_another_format_reports_the_format() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let start = |begin| serve(ServeOptions::new(&cluster, NodeId(1), dir.path(), begin));
+    block_on(start(Begin::Anew).expect("served").shutdown());
+    let segments = std::fs::read_dir(dir.path().join("log")).expect("the log");
+    for segment in segments {
+        let segment = segment.expect("a segment").path();
+        let mut bytes = std::fs::read(&segment).expect("readable");
+        // The format version, after the eight bytes of the magic number.
+        bytes[8] = 99;
+        std::fs::write(&segment, bytes).expect("writable");
+    }
+    let refused = start(Begin::Again).expect_err("the format is unknown").to_string();
+    assert!(refused.contains("format") && !refused.contains("Begin::"), "{refused}");
+}
+
+#[test]
+fn replica_served_on_tokio_survives_a_restart() {
+    let cluster = alone();
+    let dir = tempfile::tempdir().expect("a directory");
+    let tokio = tokio::runtime::Runtime::new().expect("a runtime");
+    for (n, begin) in (1..).zip([Begin::Anew, Begin::Again]) {
+        let raft = tokio.block_on(async {
+            ServeOptions::new(&cluster, NodeId(1), dir.path(), begin)
+                .tokio(tokio::runtime::Handle::current())
+                .serve(Counter::default())
+                .await
+        });
+        let raft = raft.expect("served");
+        let client = raft_rsm::connect::<Counter>(&cluster);
+        assert_eq!(tokio.block_on(client.propose(&Command::Inc)), Ok(n));
+        tokio.block_on(raft.shutdown());
+    }
+}

@@ -1,0 +1,158 @@
+//! Replicas that apply the same commands, but return different responses.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft_rsm::raft_core::{LogIndex, NodeId};
+use raft_rsm::{Options, Runtime, StopReason};
+use test_cluster::{Command, MemoryCluster};
+
+use crate::runtimes::on_each_runtime;
+
+on_each_runtime! {
+    equal_replicas_keep_running
+    follower_that_diverges_from_the_majority_stops
+    leader_that_diverges_from_the_majority_stops
+    two_diverged_replicas_report_and_keep_running
+    divergence_is_found_after_snapshot_and_restart
+    divergence_report_ends_when_replicas_are_equal
+    disabled_divergence_check_compares_nothing
+}
+
+type On = Arc<dyn Runtime>;
+
+const CHECK_ENTRIES: u64 = 10;
+
+fn often(options: &mut Options) {
+    options.divergence_check_entries = CHECK_ENTRIES;
+    options.snapshot_log_bytes = u64::MAX;
+}
+
+/// Lets the state machine of this node return wrong responses.
+fn corrupt(cluster: &MemoryCluster, id: NodeId) {
+    cluster.replicas[&id].probe.lies.store(true, Ordering::SeqCst);
+}
+
+fn inc(cluster: &MemoryCluster, at: NodeId, times: u64) {
+    for _ in 0..times {
+        cluster.block_on(cluster.raft(at).propose(Command::Inc)).expect("applied");
+    }
+}
+
+/// Waits until the replica stops because it diverged. Returns the index of its first checksum that
+/// differed, and of the last one that agreed.
+fn diverges(cluster: &MemoryCluster, id: NodeId) -> (LogIndex, Option<LogIndex>) {
+    let reason = cluster.block_on(cluster.raft(id).stopped());
+    assert!(reason.to_string().contains("has diverged from the majority"), "{reason}");
+    let StopReason::Diverged { index, agreed, own, majority } = reason else { panic!("{reason}") };
+    assert_ne!(own, majority);
+    (index, agreed)
+}
+
+fn equal_replicas_keep_running(runtime: On) {
+    let cluster = MemoryCluster::with(3, runtime, often);
+    let leader = cluster.leader();
+    inc(&cluster, leader, 100);
+    cluster.all_show(100);
+    for id in cluster.replicas.keys() {
+        let status = cluster.status(*id);
+        assert!(status.running && status.diverged.is_none(), "{status:?}");
+    }
+}
+
+fn follower_that_diverges_from_the_majority_stops(runtime: On) {
+    let cluster = MemoryCluster::with(3, runtime, often);
+    let leader = cluster.leader();
+    let victim = cluster.others(leader)[0];
+    inc(&cluster, leader, 25);
+    cluster.all_show(25);
+    corrupt(&cluster, victim);
+    let right = cluster.status(victim).applied;
+    inc(&cluster, leader, 25);
+
+    let (index, agreed) = diverges(&cluster, victim);
+    assert_eq!(index.0 % CHECK_ENTRIES, 0);
+    assert!(index > right && agreed.is_none_or(|agreed| agreed <= right), "{agreed:?}, {index}");
+    for id in [leader, cluster.others(leader)[1]] {
+        cluster.eventually("report", || cluster.status(id).diverged.is_some());
+        assert_eq!(cluster.status(id).diverged.map(|found| found.peer), Some(victim));
+    }
+    inc(&cluster, leader, 10);
+}
+
+fn leader_that_diverges_from_the_majority_stops(runtime: On) {
+    let cluster = MemoryCluster::with(3, runtime, often);
+    let client = cluster.client();
+    let victim = cluster.leader();
+    corrupt(&cluster, victim);
+    for _ in 0..CHECK_ENTRIES {
+        let inc = client.propose_until_answered(&Command::Inc);
+        cluster.block_on(inc).expect("applied");
+    }
+    diverges(&cluster, victim);
+    let leader = cluster.leader_of(&cluster.others(victim));
+    inc(&cluster, leader, 10);
+}
+
+fn two_diverged_replicas_report_and_keep_running(runtime: On) {
+    let cluster = MemoryCluster::with(2, runtime, often);
+    let leader = cluster.leader();
+    let other = cluster.others(leader)[0];
+    corrupt(&cluster, other);
+    inc(&cluster, leader, 25);
+    for (id, peer) in [(leader, other), (other, leader)] {
+        cluster.eventually("report", || cluster.status(id).diverged.is_some());
+        assert_eq!(cluster.status(id).diverged.map(|found| found.peer), Some(peer));
+    }
+    inc(&cluster, leader, 25);
+    cluster.all_show(50);
+    assert!(cluster.status(leader).running && cluster.status(other).running);
+}
+
+/// The snapshot contains the checksum of the wrong responses. The divergence is therefore found
+/// even though the machine responds correctly after the restart.
+fn divergence_is_found_after_snapshot_and_restart(runtime: On) {
+    let mut cluster = MemoryCluster::with(3, runtime, often);
+    let leader = cluster.leader();
+    let victim = cluster.others(leader)[0];
+    corrupt(&cluster, victim);
+    inc(&cluster, leader, 3);
+    cluster.eventually("commands", || cluster.seen(victim).value == 3);
+    cluster.block_on(cluster.raft(victim).snapshot()).expect("taken");
+    let disk = cluster.crash(victim);
+    cluster.restart(victim, disk);
+    cluster.eventually("restored state", || cluster.seen(victim).restores == 1);
+    inc(&cluster, leader, 20);
+    let (index, agreed) = diverges(&cluster, victim);
+    assert_eq!((index.0 % CHECK_ENTRIES, agreed), (0, None));
+}
+
+fn divergence_report_ends_when_replicas_are_equal(runtime: On) {
+    let mut cluster = MemoryCluster::with(3, runtime, often);
+    let leader = cluster.leader();
+    let victim = cluster.others(leader)[0];
+    corrupt(&cluster, victim);
+    inc(&cluster, leader, 20);
+    diverges(&cluster, victim);
+    cluster.eventually("report", || cluster.status(leader).diverged.is_some());
+    // The log of this replica is correct, and it has no snapshot with a wrong checksum. After the
+    // restart, it applies the whole log again with a machine that responds correctly.
+    let disk = cluster.crash(victim);
+    cluster.restart(victim, disk);
+    inc(&cluster, leader, 20);
+    cluster.all_show(40);
+    cluster.eventually("no report", || {
+        cluster.replicas.keys().all(|id| cluster.status(*id).diverged.is_none())
+    });
+    assert!(cluster.status(victim).running);
+}
+
+fn disabled_divergence_check_compares_nothing(runtime: On) {
+    let cluster = MemoryCluster::with(3, runtime, |options| options.divergence_check_entries = 0);
+    let leader = cluster.leader();
+    let victim = cluster.others(leader)[0];
+    corrupt(&cluster, victim);
+    inc(&cluster, leader, 50);
+    cluster.all_show(50);
+    assert!(cluster.status(victim).running && cluster.status(leader).diverged.is_none());
+}

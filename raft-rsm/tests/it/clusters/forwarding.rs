@@ -1,0 +1,314 @@
+//! Commands that a follower passes to its leader. `tls/forwarding.rs` tests the roles.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{join_all, pending};
+use raft_rsm::raft_core::{Configuration, Member, NodeId};
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::storage::MemoryStorage;
+use raft_rsm::transport::memory::MemoryConnector;
+use raft_rsm::transport::{CallError, Connector};
+use raft_rsm::wire::{Request, read_request};
+use raft_rsm::{
+    Forwarding, MembershipChange, Options, ProposeError, Raft, SessionRequest, Uncertain,
+};
+use test_cluster::{Command, Counter, MemoryCluster};
+
+const NO_ANSWER: ProposeError = ProposeError::Maybe(Uncertain::NoAnswer);
+
+fn cluster(count: u64) -> MemoryCluster {
+    MemoryCluster::new(count, Arc::new(ThreadRuntime::new()))
+}
+
+#[test]
+fn each_node_accepts_all_kinds_of_proposals() {
+    let cluster = cluster(3);
+    let nodes = [1, 2, 3].map(|id| cluster.raft(NodeId(id)).forwarding());
+    let session = cluster.block_on(nodes[0].open_session()).unwrap();
+    let request = SessionRequest { session, sequence: 0, answered_below: 0 };
+    assert_eq!(cluster.block_on(nodes[1].propose_once(b"a", Command::Inc)), Ok(1));
+    assert_eq!(cluster.block_on(nodes[2].propose_in_session(request, Command::Inc)), Ok(2));
+    for (node, count) in nodes.iter().zip(3..) {
+        cluster.block_on(async {
+            assert_eq!(node.propose(Command::Inc).await, Ok(count));
+            assert_eq!(node.propose_once(b"a", Command::Inc).await, Ok(1));
+            assert_eq!(node.propose_once(b"a", Command::Dec).await, Err(ProposeError::NameTaken));
+            assert_eq!(node.propose_in_session(request, Command::Inc).await, Ok(2));
+            let unreadable = node.propose(Command::Unreadable { left_out: None }).await;
+            assert!(matches!(unreadable, Err(ProposeError::Serialize { .. })), "{unreadable:?}");
+        });
+    }
+    let follower = cluster.raft(cluster.others(cluster.leader())[0]);
+    cluster.block_on(follower.forwarding().close_session(session)).unwrap();
+    let late = cluster.block_on(follower.forwarding().propose_in_session(request, Command::Inc));
+    assert_eq!(late, Err(ProposeError::SessionExpired));
+    let refused = cluster.block_on(follower.propose(Command::Inc));
+    assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
+    cluster.all_show(5);
+}
+
+#[test]
+fn command_waits_for_the_next_leader() {
+    let cluster = cluster(3);
+    let old = cluster.leader();
+    cluster.network.isolate(old);
+    let follower = cluster.raft(cluster.others(old)[0]).forwarding();
+    let response = cluster.in_background(async move { follower.propose(Command::Inc).await });
+    cluster.leader_of(&cluster.others(old));
+    assert_eq!(cluster.block_on(response).unwrap(), Ok(1));
+}
+
+#[test]
+fn command_without_a_leader_ends_without_effect() {
+    let cluster = cluster(3);
+    let follower = cluster.others(cluster.leader())[0];
+    cluster.network.isolate(follower);
+    let refused = cluster.as_time_flies(cluster.raft(follower).forwarding().propose(Command::Inc));
+    assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
+    cluster.network.heal();
+    assert_eq!(cluster.block_on(cluster.client().query(&())), Ok(0));
+}
+
+#[test]
+fn named_command_leaves_a_leader_that_was_replaced() {
+    let cluster = MemoryCluster::with(3, Arc::new(ThreadRuntime::new()), |options| {
+        options.request_timeout = Duration::from_secs(300);
+    });
+    let old = cluster.leader();
+    let others = cluster.others(old);
+    // The old leader gets the command, but never answers.
+    cluster.replicas[&old].probe.hold();
+    let follower = cluster.raft(others[0]).forwarding();
+    let response =
+        cluster.in_background(async move { follower.propose_once(b"a", Command::Inc).await });
+    cluster.eventually("the command", || cluster.seen(others[0]).value == 1);
+    cluster.network.isolate(old);
+    assert_eq!(cluster.as_time_flies(response).unwrap(), Ok(1));
+}
+
+#[test]
+fn commands_during_transfers_are_all_applied_once() {
+    let cluster = MemoryCluster::with(3, Arc::new(ThreadRuntime::new()), |options| {
+        options.core.election_timeout = Duration::from_secs(5);
+    });
+    let nodes = [1, 2, 3].map(|id| cluster.raft(NodeId(id)).forwarding());
+    let mut count = 0;
+    for _ in 0..3 {
+        let leader = cluster.raft(cluster.leader());
+        let commands = (0..30).map(|at| nodes[at % 3].propose(Command::Inc));
+        let both = async { futures::join!(leader.transfer_leadership(None), join_all(commands)) };
+        let (transferred, responses) = cluster.block_on(both);
+        transferred.unwrap();
+        let mut responses: Vec<u64> = responses.into_iter().map(Result::unwrap).collect();
+        responses.sort_unstable();
+        assert_eq!(responses, Vec::from_iter(count + 1..=count + 30));
+        count += 30;
+    }
+}
+
+/// The fault that a [`Faulty`] connector applies to a forwarded command.
+#[derive(Copy, Clone)]
+enum Fault {
+    NotSent,
+    RefusesCertificate,
+    LosesAnswer,
+    EmptiesAnswer,
+    Hangs,
+    /// Replaces this byte of the request.
+    Changes(usize, u8),
+}
+
+struct Faulty {
+    inner: Arc<MemoryConnector>,
+    faults: Mutex<VecDeque<Fault>>,
+}
+
+#[async_trait]
+impl Connector for Faulty {
+    async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
+        let is_forwarded = read_request(&request) == Some(Request::Forwarded);
+        let fault = is_forwarded.then(|| self.faults.lock().unwrap().pop_front()).flatten();
+        let reason = String::new();
+        match fault {
+            None => self.inner.call(to, request, wait).await,
+            Some(Fault::NotSent) => Err(CallError::NotSent { to, reason }),
+            Some(Fault::LosesAnswer) => {
+                self.inner.call(to, request, wait).await?;
+                Err(CallError::MaybeSent { to, reason })
+            }
+            Some(Fault::RefusesCertificate) => {
+                Err(CallError::NotSent { to, reason: "no secure connection: expired".to_owned() })
+            }
+            Some(Fault::EmptiesAnswer) => {
+                self.inner.call(to, request, wait).await.map(|_| Bytes::new())
+            }
+            Some(Fault::Hangs) => pending().await,
+            Some(Fault::Changes(at, byte)) => {
+                let mut request = request.to_vec();
+                request[at] = byte;
+                self.inner.call(to, request.into(), wait).await
+            }
+        }
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.inner.nodes()
+    }
+}
+
+/// A sole voter, and a learner that calls it through a [`Faulty`] connector.
+struct Pair {
+    cluster: MemoryCluster,
+    learner: Raft<Counter>,
+    connector: Arc<Faulty>,
+}
+
+impl Pair {
+    fn new(change: fn(&mut Options)) -> Pair {
+        let cluster = cluster(1);
+        let id = NodeId(2);
+        let faults = Mutex::default();
+        let connector = Arc::new(Faulty { inner: cluster.network.connector(), faults });
+        let mut options = Options::new(id);
+        options.core.election_timeout = Duration::from_secs(60);
+        options.core.write_stall_max = Duration::from_secs(60);
+        options.core.heartbeat_interval = Duration::from_millis(1);
+        change(&mut options);
+        let learner = cluster.block_on(Raft::start_with_connector(
+            options,
+            Counter::default(),
+            Arc::new(MemoryStorage::new(Configuration::default())),
+            cluster.network.transport(id),
+            Arc::clone(&cluster.runtime),
+            Arc::clone(&connector) as _,
+        ));
+        let learner = learner.unwrap();
+        let add = MembershipChange::AddLearner(Member::new(id, ""));
+        cluster.block_on(cluster.raft(NodeId(1)).change_membership(add)).unwrap();
+        cluster.eventually("the members", || learner.status().configuration.contains(id));
+        Pair { cluster, learner, connector }
+    }
+
+    fn with(&self, faults: &[Fault]) -> Forwarding<Counter> {
+        *self.connector.faults.lock().unwrap() = faults.iter().copied().collect();
+        self.learner.forwarding()
+    }
+
+    fn count(&self) -> u64 {
+        self.cluster.block_on(self.cluster.raft(NodeId(1)).query(())).unwrap()
+    }
+}
+
+impl Drop for Pair {
+    fn drop(&mut self) {
+        self.cluster.block_on(self.learner.shutdown());
+    }
+}
+
+#[test]
+fn plain_command_is_repeated_only_if_it_had_no_effect() {
+    let pair = Pair::new(|_| ());
+    pair.cluster.block_on(async {
+        assert_eq!(pair.with(&[Fault::NotSent; 3]).propose(Command::Inc).await, Ok(1));
+        assert_eq!(pair.with(&[Fault::LosesAnswer]).propose(Command::Inc).await, Err(NO_ANSWER));
+    });
+    assert_eq!(pair.count(), 2);
+}
+
+#[test]
+fn known_command_is_repeated_after_a_lost_answer() {
+    let pair = Pair::new(|_| ());
+    let lossy = || pair.with(&[Fault::LosesAnswer, Fault::NotSent, Fault::LosesAnswer]);
+    pair.cluster.block_on(async {
+        assert_eq!(lossy().propose_once(b"a", Command::Inc).await, Ok(1));
+        let session = lossy().open_session().await.unwrap();
+        let request = SessionRequest { session, sequence: 0, answered_below: 0 };
+        assert_eq!(lossy().propose_in_session(request, Command::Inc).await, Ok(2));
+    });
+    assert_eq!(pair.count(), 2);
+}
+
+#[test]
+fn name_that_expires_within_the_call_is_not_repeated() {
+    let pair = Pair::new(|options| options.name_age_max = options.request_timeout * 3 / 2);
+    let node = pair.with(&[Fault::LosesAnswer]);
+    assert_eq!(pair.cluster.block_on(node.propose_once(b"a", Command::Inc)), Err(NO_ANSWER));
+}
+
+#[test]
+fn command_with_an_unreadable_answer_is_not_repeated() {
+    let pair = Pair::new(|_| ());
+    let node = pair.with(&[Fault::EmptiesAnswer]);
+    assert_eq!(pair.cluster.block_on(node.propose_once(b"a", Command::Inc)), Err(NO_ANSWER));
+    assert_eq!(pair.count(), 1);
+}
+
+#[test]
+fn refused_certificate_ends_the_call_at_once() {
+    let pair = Pair::new(|_| ());
+    let node = pair.with(&[Fault::RefusesCertificate]);
+    let refused = pair.cluster.block_on(node.propose(Command::Inc));
+    assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(NodeId(1)) }));
+    assert_eq!(pair.count(), 0);
+}
+
+/// A released node does not know the kind of the request, which is its second byte.
+const RELEASED: Fault = Fault::Changes(1, 77);
+
+#[test]
+fn released_leader_leads_to_not_leader_without_effect() {
+    let pair = Pair::new(|_| ());
+    let refused = pair.cluster.block_on(pair.with(&[RELEASED]).propose(Command::Inc));
+    assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(NodeId(1)) }));
+    assert_eq!(pair.count(), 0);
+}
+
+#[test]
+fn refusal_after_a_lost_answer_may_take_effect() {
+    let pair = Pair::new(|_| ());
+    let node = pair.with(&[Fault::LosesAnswer, RELEASED]);
+    assert_eq!(pair.cluster.block_on(node.propose_once(b"a", Command::Inc)), Err(NO_ANSWER));
+    assert_eq!(pair.count(), 1);
+}
+
+#[test]
+fn leader_of_another_incarnation_refuses_the_command() {
+    let pair = Pair::new(|_| ());
+    // The fourth byte is the incarnation. The second fault ends the retries.
+    let node = pair.with(&[Fault::Changes(3, 99), RELEASED]);
+    let refused = pair.cluster.block_on(node.propose(Command::Inc));
+    assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(NodeId(1)) }));
+    assert_eq!(pair.count(), 0);
+}
+
+#[test]
+fn waiting_commands_have_limits_and_end_at_shutdown() {
+    let pair = Pair::new(|options| {
+        options.requests_pending_max = 2;
+        options.requests_pending_bytes_max = 100;
+        options.core.limits.command_bytes_max = 1000;
+        // These limits must not expire while the clock is put ahead.
+        options.request_timeout = Duration::from_secs(3600);
+        options.shutdown_timeout = Duration::from_secs(3600);
+    });
+    let node = pair.with(&[Fault::Hangs; 3]);
+    let at_once = |command| node.propose(command).now_or_never();
+    let too_large = at_once(Command::Pad(vec![0; 1000].into()));
+    assert!(matches!(too_large, Some(Err(ProposeError::TooLarge { .. }))), "{too_large:?}");
+    assert_eq!(at_once(Command::Inc), None, "a dropped command frees its place");
+    let mut waiting = [(); 2].map(|()| node.propose(Command::Inc).boxed());
+    assert_eq!((&mut waiting[0]).now_or_never(), None);
+    assert_eq!(at_once(Command::Pad(vec![0; 100].into())), Some(Err(ProposeError::Busy)));
+    assert_eq!((&mut waiting[1]).now_or_never(), None);
+    assert_eq!(at_once(Command::Inc), Some(Err(ProposeError::Busy)));
+
+    pair.cluster.as_time_flies(pair.learner.shutdown());
+    let stopped = Err(ProposeError::Maybe(Uncertain::Stopped));
+    assert_eq!(join_all(waiting).now_or_never(), Some(vec![stopped; 2]));
+    assert_eq!(at_once(Command::Inc), Some(Err(ProposeError::Stopped)));
+}

@@ -1,0 +1,17 @@
+//! Whole clusters on a network in memory. Here each test runs under the simulated clock.
+//!
+//! `dev/system-tests` includes this folder too, and runs the same tests on threads and on tokio, because
+//! only these runtimes find races. So each name that follows `crate::` must exist in both packages.
+
+mod batching;
+mod client;
+mod commands;
+mod divergence;
+mod faults;
+mod forwarding;
+mod limits;
+mod members;
+mod queries;
+mod snapshots;
+mod stalls;
+mod transfer;
