@@ -1,5 +1,6 @@
 //! A runtime with a clock that can be put ahead, so that tests need not wait for an election
-//! timeout. Otherwise the clock runs slowly, so that a busy machine does not cause timeouts.
+//! timeout. Otherwise the clock runs slowly, and leaves out the time in which the process stands
+//! still, so that a busy machine does not cause timeouts.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -17,6 +18,12 @@ use crate::simulated::block_on;
 /// The clock needs this many real seconds for one of its own.
 const SLOWDOWN: u32 = 4;
 
+/// Each sleep reads the clock at least once in this real time.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The most real time that counts between two readings of the clock.
+const GAP_MAX: Duration = READ_INTERVAL.saturating_mul(2);
+
 /// Wraps another runtime. Its clock follows the clock of that runtime, and jumps on request.
 pub struct Ahead {
     inner: Arc<dyn Runtime>,
@@ -25,16 +32,19 @@ pub struct Ahead {
 
 #[derive(Default)]
 struct State {
-    /// The time by which this clock is ahead of the inner one.
-    ahead: Duration,
+    /// The times of this clock and of the inner one at the latest reading.
+    now: Duration,
+    inner_now: Duration,
     /// The wakers of the sleeping tasks, by the time at which to wake them.
     sleepers: BTreeMap<(Duration, u64), Waker>,
     last_id: u64,
 }
 
 impl State {
-    fn now(&self, inner: &dyn Runtime) -> Duration {
-        inner.now() / SLOWDOWN + self.ahead
+    fn now(&mut self, inner: &dyn Runtime) -> Duration {
+        let before = std::mem::replace(&mut self.inner_now, inner.now());
+        self.now += (self.inner_now - before).min(GAP_MAX) / SLOWDOWN;
+        self.now
     }
 }
 
@@ -52,7 +62,7 @@ impl Ahead {
     pub fn put_ahead(&self, by: Duration) {
         let due = {
             let mut state = self.state.lock().unwrap();
-            state.ahead += by;
+            state.now += by;
             let now = state.now(&*self.inner);
             let later = state.sleepers.split_off(&(now, u64::MAX));
             std::mem::replace(&mut state.sleepers, later)
@@ -87,7 +97,7 @@ impl Runtime for Ahead {
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let inner = Arc::clone(&self.inner);
         let state = Arc::clone(&self.state);
-        let mut slept = inner.sleep(duration.saturating_mul(SLOWDOWN));
+        let mut pause = inner.sleep(until_reading(duration));
         let sleeper = {
             let mut locked = self.state.lock().unwrap();
             locked.last_id += 1;
@@ -95,21 +105,25 @@ impl Runtime for Ahead {
             Sleeper { state, key: (wake_at, locked.last_id) }
         };
         let passed = poll_fn(move |cx| {
-            {
+            let left = {
                 let mut state = sleeper.state.lock().unwrap();
-                if state.now(&*inner) >= sleeper.key.0 {
+                let left = sleeper.key.0.saturating_sub(state.now(&*inner));
+                if left.is_zero() {
                     return Poll::Ready(());
                 }
                 state.sleepers.insert(sleeper.key, cx.waker().clone());
+                left
+            };
+            if pause.poll_unpin(cx).is_ready() {
+                pause = inner.sleep(until_reading(left));
+                cx.waker().wake_by_ref();
             }
-            slept.poll_unpin(cx)
+            Poll::Pending
         });
         Box::pin(passed)
     }
 
     fn now(&self) -> Duration {
-        // The inner clock is read under the lock of `ahead`. Otherwise `put_ahead` could run
-        // between the two reads, and this clock could go back.
         self.state.lock().unwrap().now(&*self.inner)
     }
 
@@ -120,6 +134,11 @@ impl Runtime for Ahead {
     fn random(&self) -> u64 {
         self.inner.random()
     }
+}
+
+/// Returns the real time until a sleep reads the clock again, if this much of it is left.
+fn until_reading(left: Duration) -> Duration {
+    left.saturating_mul(SLOWDOWN).min(READ_INTERVAL)
 }
 
 /// Removes a sleep from the list when it ends or is dropped.

@@ -249,9 +249,9 @@ impl MemoryCluster {
     pub fn eventually(&self, what: &str, mut done: impl FnMut() -> bool) {
         let began = self.clock.real().now();
         while !done() {
-            let statuses: Vec<Status> = self.replicas.values().map(|r| r.raft.status()).collect();
+            let statuses = || Vec::from_iter(self.replicas.values().map(|it| it.raft.status()));
             let late = self.clock.real().now().saturating_sub(began) > TIME_LIMIT;
-            assert!(!late, "no {what} in time: {statuses:#?}");
+            assert!(!late, "no {what} in time: {:#?}", statuses());
             self.pause(STEP);
         }
     }

@@ -4,13 +4,11 @@
 use std::fmt::Debug;
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
 use raft_rsm::raft_core::{Counters, NodeId};
-use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::transport::TransportCounters;
 use raft_rsm::{CatchUp, Refused};
-use test_cluster::MemoryCluster;
+use test_cluster::{MemoryCluster, simulated};
 
 use crate::configuration_table::{fields, rows};
 
@@ -24,7 +22,7 @@ fn metrics_page_explains_all_fields() {
         let (fields, rows): (Vec<_>, Vec<_>) = (fields.keys().collect(), rows.keys().collect());
         assert_eq!(fields, rows, "the fields of {name}, and its table in docs/metrics.md");
     };
-    let status = MemoryCluster::new(1, Arc::new(ThreadRuntime::new())).status(NodeId(1));
+    let status = MemoryCluster::new(1, simulated::runtime()).status(NodeId(1));
     check("raft_rsm::Status", &status);
     check("raft_rsm::Remembered", &status.remembered);
     let catch_up: CatchUp = postcard::from_bytes(&[2, 0, 0, 0, 0]).expect("five fields");

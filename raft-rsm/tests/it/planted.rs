@@ -6,10 +6,6 @@ mod storage;
 mod storage_files;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Duration;
-
-/// The patience of a check that must fail.
-const SHORT: Duration = Duration::from_millis(500);
 
 /// Defines a test for each check. With this fault, the check must fail, and quote these words of its rule.
 macro_rules! planted {

@@ -1,12 +1,19 @@
 //! The runtime of the tests in `clusters`.
 
-/// Turns each function into a test under the simulated clock.
+/// Turns each function into a test under the simulated clock, unless it needs threads.
 macro_rules! on_each_runtime {
-    ($($(#[$attribute:meta])* $name:ident)*) => {
+    (@test #[needs_threads] $name:ident) => {
+        const _: fn(super::On) = super::$name;
+    };
+    (@test $name:ident) => {
+        #[test]
+        fn $name() {
+            super::$name(test_cluster::simulated::runtime());
+        }
+    };
+    ($($(#[$mark:ident])? $name:ident)*) => {
         mod simulated {
-            $(#[test] $(#[$attribute])* fn $name() {
-                super::$name(test_cluster::simulated::runtime());
-            })*
+            $(crate::runtimes::on_each_runtime!(@test $(#[$mark])? $name);)*
         }
     };
 }

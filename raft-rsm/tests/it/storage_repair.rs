@@ -16,12 +16,11 @@ use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, LogIndex, Member, Node, NodeId, Options,
     SnapshotMeta, Term, Write, WriteId,
 };
-use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Recovery, StorageError};
 use raft_rsm::transport::{CallError, Connector};
 use raft_rsm::{Begin, Incarnation, ServeError, Status, Storage};
-use test_cluster::{MemoryCluster, assert_fails};
+use test_cluster::{MemoryCluster, assert_fails, simulated};
 
 use crate::storage_disk::TestDisk;
 use crate::storage_stand::{InlineRuntime, create};
@@ -63,7 +62,7 @@ impl Connector for Peer {
 
 /// Returns a voter that knows the node of `storage`, and whose log ends with `last`.
 pub(crate) fn peer_of(storage: &FileStorage, last: EntryId) -> Peer {
-    let mut status = MemoryCluster::new(1, Arc::new(ThreadRuntime::new())).status(NodeId(1));
+    let mut status = MemoryCluster::new(1, simulated::runtime()).status(NodeId(1));
     let configuration = Configuration::new([1, 2, 3].map(NodeId), []).unnamed();
     let own = Member::of_incarnation(NodeId(1), storage.identity().incarnation, "");
     status.id = NodeId(2);

@@ -2,14 +2,14 @@
 
 /// Turns each function into two tests, one for each runtime.
 macro_rules! on_each_runtime {
-    ($($(#[$attribute:meta])* $name:ident)*) => {
+    ($($(#[needs_threads])? $name:ident)*) => {
         mod on_threads {
-            $(#[test] $(#[$attribute])* fn $name() {
+            $(#[test] fn $name() {
                 super::$name(std::sync::Arc::new(raft_rsm::runtime::ThreadRuntime::new()));
             })*
         }
         mod on_tokio {
-            $(#[test] $(#[$attribute])* fn $name() {
+            $(#[test] fn $name() {
                 let tokio = tokio::runtime::Builder::new_multi_thread()
                     .worker_threads(2)
                     .enable_all()

@@ -9,25 +9,40 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{join_all, pending};
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
-use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::memory::MemoryConnector;
 use raft_rsm::transport::{CallError, Connector};
 use raft_rsm::wire::{Request, read_request};
 use raft_rsm::{
-    Forwarding, MembershipChange, Options, ProposeError, Raft, SessionRequest, Uncertain,
+    Forwarding, MembershipChange, Options, ProposeError, Raft, Runtime, SessionRequest, Uncertain,
 };
 use test_cluster::{Command, Counter, MemoryCluster};
 
-const NO_ANSWER: ProposeError = ProposeError::Maybe(Uncertain::NoAnswer);
+use crate::runtimes::on_each_runtime;
 
-fn cluster(count: u64) -> MemoryCluster {
-    MemoryCluster::new(count, Arc::new(ThreadRuntime::new()))
+on_each_runtime! {
+    each_node_accepts_all_kinds_of_proposals
+    command_waits_for_the_next_leader
+    command_without_a_leader_ends_without_effect
+    #[needs_threads] named_command_leaves_a_leader_that_was_replaced
+    commands_during_transfers_are_all_applied_once
+    plain_command_is_repeated_only_if_it_had_no_effect
+    known_command_is_repeated_after_a_lost_answer
+    name_that_expires_within_the_call_is_not_repeated
+    command_with_an_unreadable_answer_is_not_repeated
+    refused_certificate_ends_the_call_at_once
+    released_leader_leads_to_not_leader_without_effect
+    refusal_after_a_lost_answer_may_take_effect
+    leader_of_another_incarnation_refuses_the_command
+    waiting_commands_have_limits_and_end_at_shutdown
 }
 
-#[test]
-fn each_node_accepts_all_kinds_of_proposals() {
-    let cluster = cluster(3);
+type On = Arc<dyn Runtime>;
+
+const NO_ANSWER: ProposeError = ProposeError::Maybe(Uncertain::NoAnswer);
+
+fn each_node_accepts_all_kinds_of_proposals(runtime: On) {
+    let cluster = MemoryCluster::new(3, runtime);
     let nodes = [1, 2, 3].map(|id| cluster.raft(NodeId(id)).forwarding());
     let session = cluster.block_on(nodes[0].open_session()).unwrap();
     let request = SessionRequest { session, sequence: 0, answered_below: 0 };
@@ -52,9 +67,8 @@ fn each_node_accepts_all_kinds_of_proposals() {
     cluster.all_show(5);
 }
 
-#[test]
-fn command_waits_for_the_next_leader() {
-    let cluster = cluster(3);
+fn command_waits_for_the_next_leader(runtime: On) {
+    let cluster = MemoryCluster::new(3, runtime);
     let old = cluster.leader();
     cluster.network.isolate(old);
     let follower = cluster.raft(cluster.others(old)[0]).forwarding();
@@ -63,9 +77,8 @@ fn command_waits_for_the_next_leader() {
     assert_eq!(cluster.block_on(response).unwrap(), Ok(1));
 }
 
-#[test]
-fn command_without_a_leader_ends_without_effect() {
-    let cluster = cluster(3);
+fn command_without_a_leader_ends_without_effect(runtime: On) {
+    let cluster = MemoryCluster::new(3, runtime);
     let follower = cluster.others(cluster.leader())[0];
     cluster.network.isolate(follower);
     let refused = cluster.as_time_flies(cluster.raft(follower).forwarding().propose(Command::Inc));
@@ -74,9 +87,8 @@ fn command_without_a_leader_ends_without_effect() {
     assert_eq!(cluster.block_on(cluster.client().query(&())), Ok(0));
 }
 
-#[test]
-fn named_command_leaves_a_leader_that_was_replaced() {
-    let cluster = MemoryCluster::with(3, Arc::new(ThreadRuntime::new()), |options| {
+fn named_command_leaves_a_leader_that_was_replaced(runtime: On) {
+    let cluster = MemoryCluster::with(3, runtime, |options| {
         options.request_timeout = Duration::from_secs(300);
     });
     let old = cluster.leader();
@@ -91,9 +103,8 @@ fn named_command_leaves_a_leader_that_was_replaced() {
     assert_eq!(cluster.as_time_flies(response).unwrap(), Ok(1));
 }
 
-#[test]
-fn commands_during_transfers_are_all_applied_once() {
-    let cluster = MemoryCluster::with(3, Arc::new(ThreadRuntime::new()), |options| {
+fn commands_during_transfers_are_all_applied_once(runtime: On) {
+    let cluster = MemoryCluster::with(3, runtime, |options| {
         options.core.election_timeout = Duration::from_secs(5);
     });
     let nodes = [1, 2, 3].map(|id| cluster.raft(NodeId(id)).forwarding());
@@ -169,8 +180,8 @@ struct Pair {
 }
 
 impl Pair {
-    fn new(change: fn(&mut Options)) -> Pair {
-        let cluster = cluster(1);
+    fn new(runtime: On, change: fn(&mut Options)) -> Pair {
+        let cluster = MemoryCluster::new(1, runtime);
         let id = NodeId(2);
         let faults = Mutex::default();
         let connector = Arc::new(Faulty { inner: cluster.network.connector(), faults });
@@ -210,9 +221,8 @@ impl Drop for Pair {
     }
 }
 
-#[test]
-fn plain_command_is_repeated_only_if_it_had_no_effect() {
-    let pair = Pair::new(|_| ());
+fn plain_command_is_repeated_only_if_it_had_no_effect(runtime: On) {
+    let pair = Pair::new(runtime, |_| ());
     pair.cluster.block_on(async {
         assert_eq!(pair.with(&[Fault::NotSent; 3]).propose(Command::Inc).await, Ok(1));
         assert_eq!(pair.with(&[Fault::LosesAnswer]).propose(Command::Inc).await, Err(NO_ANSWER));
@@ -220,9 +230,8 @@ fn plain_command_is_repeated_only_if_it_had_no_effect() {
     assert_eq!(pair.count(), 2);
 }
 
-#[test]
-fn known_command_is_repeated_after_a_lost_answer() {
-    let pair = Pair::new(|_| ());
+fn known_command_is_repeated_after_a_lost_answer(runtime: On) {
+    let pair = Pair::new(runtime, |_| ());
     let lossy = || pair.with(&[Fault::LosesAnswer, Fault::NotSent, Fault::LosesAnswer]);
     pair.cluster.block_on(async {
         assert_eq!(lossy().propose_once(b"a", Command::Inc).await, Ok(1));
@@ -233,24 +242,21 @@ fn known_command_is_repeated_after_a_lost_answer() {
     assert_eq!(pair.count(), 2);
 }
 
-#[test]
-fn name_that_expires_within_the_call_is_not_repeated() {
-    let pair = Pair::new(|options| options.name_age_max = options.request_timeout * 3 / 2);
+fn name_that_expires_within_the_call_is_not_repeated(runtime: On) {
+    let pair = Pair::new(runtime, |options| options.name_age_max = options.request_timeout * 3 / 2);
     let node = pair.with(&[Fault::LosesAnswer]);
     assert_eq!(pair.cluster.block_on(node.propose_once(b"a", Command::Inc)), Err(NO_ANSWER));
 }
 
-#[test]
-fn command_with_an_unreadable_answer_is_not_repeated() {
-    let pair = Pair::new(|_| ());
+fn command_with_an_unreadable_answer_is_not_repeated(runtime: On) {
+    let pair = Pair::new(runtime, |_| ());
     let node = pair.with(&[Fault::EmptiesAnswer]);
     assert_eq!(pair.cluster.block_on(node.propose_once(b"a", Command::Inc)), Err(NO_ANSWER));
     assert_eq!(pair.count(), 1);
 }
 
-#[test]
-fn refused_certificate_ends_the_call_at_once() {
-    let pair = Pair::new(|_| ());
+fn refused_certificate_ends_the_call_at_once(runtime: On) {
+    let pair = Pair::new(runtime, |_| ());
     let node = pair.with(&[Fault::RefusesCertificate]);
     let refused = pair.cluster.block_on(node.propose(Command::Inc));
     assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(NodeId(1)) }));
@@ -260,25 +266,22 @@ fn refused_certificate_ends_the_call_at_once() {
 /// A released node does not know the kind of the request, which is its second byte.
 const RELEASED: Fault = Fault::Changes(1, 77);
 
-#[test]
-fn released_leader_leads_to_not_leader_without_effect() {
-    let pair = Pair::new(|_| ());
+fn released_leader_leads_to_not_leader_without_effect(runtime: On) {
+    let pair = Pair::new(runtime, |_| ());
     let refused = pair.cluster.block_on(pair.with(&[RELEASED]).propose(Command::Inc));
     assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(NodeId(1)) }));
     assert_eq!(pair.count(), 0);
 }
 
-#[test]
-fn refusal_after_a_lost_answer_may_take_effect() {
-    let pair = Pair::new(|_| ());
+fn refusal_after_a_lost_answer_may_take_effect(runtime: On) {
+    let pair = Pair::new(runtime, |_| ());
     let node = pair.with(&[Fault::LosesAnswer, RELEASED]);
     assert_eq!(pair.cluster.block_on(node.propose_once(b"a", Command::Inc)), Err(NO_ANSWER));
     assert_eq!(pair.count(), 1);
 }
 
-#[test]
-fn leader_of_another_incarnation_refuses_the_command() {
-    let pair = Pair::new(|_| ());
+fn leader_of_another_incarnation_refuses_the_command(runtime: On) {
+    let pair = Pair::new(runtime, |_| ());
     // The fourth byte is the incarnation. The second fault ends the retries.
     let node = pair.with(&[Fault::Changes(3, 99), RELEASED]);
     let refused = pair.cluster.block_on(node.propose(Command::Inc));
@@ -286,9 +289,8 @@ fn leader_of_another_incarnation_refuses_the_command() {
     assert_eq!(pair.count(), 0);
 }
 
-#[test]
-fn waiting_commands_have_limits_and_end_at_shutdown() {
-    let pair = Pair::new(|options| {
+fn waiting_commands_have_limits_and_end_at_shutdown(runtime: On) {
+    let pair = Pair::new(runtime, |options| {
         options.requests_pending_max = 2;
         options.requests_pending_bytes_max = 100;
         options.core.limits.command_bytes_max = 1000;

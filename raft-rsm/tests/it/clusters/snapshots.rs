@@ -22,6 +22,7 @@ on_each_runtime! {
     commands_are_applied_while_snapshots_are_taken
     node_without_configuration_joins_by_snapshot
     refused_snapshot_is_not_offered_at_each_heartbeat
+    snapshot_without_applied_entries_is_refused
 }
 
 type On = Arc<dyn Runtime>;
@@ -131,9 +132,7 @@ fn refused_snapshot_is_not_offered_at_each_heartbeat(runtime: On) {
     assert_eq!(cluster.seen(REFUSES).restores, 0);
 }
 
-#[test]
-fn snapshot_without_applied_entries_is_refused() {
-    let runtime = Arc::new(raft_rsm::runtime::ThreadRuntime::new());
+fn snapshot_without_applied_entries_is_refused(runtime: On) {
     let cluster = MemoryCluster::new(2, runtime);
     let id = cluster.leader();
     cluster.network.isolate(id);

@@ -9,7 +9,7 @@ use test_cluster::{Command, MemoryCluster};
 use crate::runtimes::on_each_runtime;
 
 on_each_runtime! {
-    leader_with_hanging_machine_transfers_leadership
+    #[needs_threads] leader_with_hanging_machine_transfers_leadership
 }
 
 type On = Arc<dyn Runtime>;
