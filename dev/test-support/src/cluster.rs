@@ -1,7 +1,7 @@
 //! Runs the nodes of a cluster as processes.
 //!
 //! This module knows where the nodes keep their files, and which of them run. It does not know their
-//! program: the tests of each program build the command lines, and ask the nodes about their state.
+//! program. For a program of `raft-service`, `service.rs` adds the command lines.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -9,7 +9,7 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::{Process, TestDir, free_members};
+use crate::{Process, TestDir, free_members, wait_until};
 
 /// The addresses, the directories and the processes of a cluster's nodes.
 ///
@@ -43,6 +43,23 @@ impl ProcessCluster {
         self.dir.path()
     }
 
+    /// Returns the path of a file in [`ProcessCluster::dir`], as text for a command line.
+    pub fn path(&self, name: &str) -> String {
+        self.dir().join(name).display().to_string()
+    }
+
+    /// Returns the text of a file in [`ProcessCluster::dir`], or an empty text if the file is missing.
+    pub fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    /// Returns the address of a node in `members`.
+    #[track_caller]
+    pub fn address(&self, id: usize) -> &str {
+        let prefix = format!("{id}=");
+        self.members.split(',').find_map(|member| member.strip_prefix(&prefix)).expect("a member")
+    }
+
     /// Returns the path of a node's data directory, which need not exist.
     pub fn data(&self, id: usize) -> PathBuf {
         self.dir.data(id)
@@ -68,6 +85,14 @@ impl ProcessCluster {
         Ok(())
     }
 
+    /// Like [`ProcessCluster::try_start`], for a node that must become ready.
+    #[track_caller]
+    pub fn start(&mut self, id: usize, command: &mut Command) {
+        if let Err(logged) = self.try_start(id, command) {
+            panic!("node {id} does not start: {logged}");
+        }
+    }
+
     /// Returns the ids of the nodes that the test has started and not killed, in ascending order. Such a
     /// node may have ended by itself: see [`Process::runs`].
     pub fn started(&self) -> Vec<usize> {
@@ -83,6 +108,14 @@ impl ProcessCluster {
     /// Kills a node, as `kill -9` does, and waits until it has ended. Does nothing if the node is down.
     pub fn kill(&mut self, id: usize) {
         self.nodes.remove(&id);
+    }
+
+    /// Stops a node with SIGTERM, and asserts that it ends with the exit code 0.
+    #[track_caller]
+    pub fn terminate(&mut self, id: usize) {
+        let node = self.node(id);
+        assert_eq!(node.terminate(), 0, "node {id}");
+        self.kill(id);
     }
 
     /// Kills a node and deletes its data directory, as if its disk were lost.
@@ -129,6 +162,13 @@ impl NodeProcess {
     /// Returns the node's output on stderr so far.
     pub fn logged(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits until the node has written a line to stderr that contains all `parts`.
+    #[track_caller]
+    pub fn logs(&self, parts: &[&str]) {
+        let has_parts = |line: &str| parts.iter().all(|part| line.contains(part));
+        wait_until(&format!("{parts:?} in the log"), || self.logged().lines().any(has_parts));
     }
 }
 

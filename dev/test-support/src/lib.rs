@@ -16,12 +16,13 @@ pub mod proxy;
 mod ran;
 pub mod released;
 mod seed;
+mod service;
 mod skip;
 mod wait;
 
 pub use self::chromium::Browser;
 pub use self::cluster::{NodeProcess, ProcessCluster};
-pub use self::dir::TestDir;
+pub use self::dir::{TestDir, copy_dir};
 pub use self::flag::SetOnDrop;
 pub use self::length::{is_long, seeds, short_or_long};
 pub use self::namespaces::unshare_options;
@@ -29,8 +30,9 @@ pub use self::ports::{free_address, free_members, member_list};
 pub use self::process::{Process, is_ignored, signal};
 pub use self::ran::Ran;
 pub use self::seed::{generator, quickcheck, seed};
+pub use self::service::{ServiceCluster, client_command};
 pub use self::skip::skip;
-pub use self::wait::{TIME_LIMIT, eventually};
+pub use self::wait::{TIME_LIMIT, eventually, wait_until};
 
 /// Returns whether an environment variable has a value that is neither empty nor `0`.
 fn is_set(variable: &str) -> bool {

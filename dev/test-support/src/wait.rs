@@ -17,6 +17,12 @@ pub fn eventually<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
     value
 }
 
+/// Waits until `condition` is true. Panics after [`TIME_LIMIT`].
+#[track_caller]
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    eventually(what, || condition().then_some(()));
+}
+
 /// Calls `condition` until it returns a value or the time is over. The pause after a call is twice as long
 /// as the call, within limits. Otherwise a condition that starts a process would keep a core busy.
 pub(crate) fn poll<T>(
