@@ -1,0 +1,33 @@
+//! Time limits that no slow machine reaches. They only end a test that hangs.
+
+use raft_rsm::transport::TcpLimits;
+use raft_rsm::{Addresses, ConnectOptions, Options};
+use test_support::TIME_LIMIT;
+
+/// Returns the options of a client that no slow machine makes give up.
+pub fn connect_options(addresses: impl Into<Addresses>) -> ConnectOptions {
+    ConnectOptions::new(addresses).deadline(TIME_LIMIT).call_timeout(TIME_LIMIT).limits(extend_tcp)
+}
+
+/// Returns limits with which no slow machine loses a connection.
+pub fn patient_limits() -> TcpLimits {
+    let mut limits = TcpLimits::default();
+    extend_tcp(&mut limits);
+    limits
+}
+
+pub(super) fn extend_tcp(limits: &mut TcpLimits) {
+    limits.connect_timeout = TIME_LIMIT;
+    limits.handshake_timeout = TIME_LIMIT;
+    limits.write_timeout = TIME_LIMIT;
+    limits.silence_max = TIME_LIMIT;
+    limits.shutdown_timeout = TIME_LIMIT;
+}
+
+pub(super) fn extend(options: &mut Options) {
+    options.request_timeout = TIME_LIMIT;
+    options.shutdown_timeout = TIME_LIMIT;
+    options.apply_stall_max = TIME_LIMIT;
+    options.core.write_stall_max = TIME_LIMIT;
+    options.core.catch_up_max = TIME_LIMIT;
+}
