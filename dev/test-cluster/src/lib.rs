@@ -30,7 +30,9 @@ pub use self::memory::{
     ELECTION_TIMEOUT, HEARTBEAT_INTERVAL, LONG_ELECTION_TIMEOUT, MemoryCluster, Replica,
     slow_to_elect,
 };
-pub use self::site::{CLUSTER, GROUP, Kind, Site, connect_options, node_ids, patient_limits};
+pub use self::site::{
+    CLUSTER, Elections, GROUP, Kind, Site, connect_options, node_ids, patient, patient_limits,
+};
 
 /// Asserts that `result` is an error whose text, with its causes, contains `words`.
 #[track_caller]

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rsm::host::{GroupId, Host, HostClient, HostOptions};
 use raft_rsm::{
@@ -24,9 +25,9 @@ use raft_rsm::{
 };
 use test_support::eventually;
 
-pub use self::kind::Kind;
-pub use self::limits::{connect_options, patient_limits};
-use self::setup::{Elections, Setup};
+pub use self::kind::{Elections, Kind};
+pub use self::limits::{connect_options, patient, patient_limits};
+use self::setup::Setup;
 
 /// The cluster of all hosts.
 pub const CLUSTER: ClusterId = ClusterId(7);
@@ -48,6 +49,8 @@ pub struct Site<M: StateMachine> {
     pub client: Client<M>,
     pub host_client: HostClient,
     make: Arc<dyn Fn(u64) -> M + Send + Sync>,
+    /// The number of calls of [`Site::propose_at`].
+    proposed: AtomicU64,
     setup: Setup,
 }
 
@@ -87,7 +90,15 @@ impl<M: StateMachine> Site<M> {
 
     fn with_setup(setup: Setup, make: Arc<dyn Fn(u64) -> M + Send + Sync>) -> Site<M> {
         let (client, host_client) = setup.clients();
-        Site { nodes: BTreeMap::new(), hosts: BTreeMap::new(), client, host_client, make, setup }
+        Site {
+            nodes: BTreeMap::new(),
+            hosts: BTreeMap::new(),
+            client,
+            host_client,
+            make,
+            proposed: AtomicU64::new(0),
+            setup,
+        }
     }
 
     pub fn kind(&self) -> Kind {
@@ -121,6 +132,11 @@ impl<M: StateMachine> Site<M> {
 
     pub fn set_machine(&mut self, make: impl Fn(u64) -> M + Send + Sync + 'static) -> &mut Self {
         self.make = Arc::new(make);
+        self
+    }
+
+    pub fn set_elections(&mut self, elections: Elections) -> &mut Self {
+        self.setup.elections = elections;
         self
     }
 
@@ -168,6 +184,11 @@ impl<M: StateMachine> Site<M> {
 
     pub fn begin_options(&self, id: u64, begin: Begin) -> ServeOptions {
         self.setup.serve_options(id, Some(begin))
+    }
+
+    /// Adds the site's settings to the options of a node that has another list or another directory.
+    pub fn with_settings(&self, id: u64, options: ServeOptions) -> ServeOptions {
+        self.setup.with_settings(id, options)
     }
 
     /// Returns the options of a host, with the site's settings and its machine.
@@ -286,6 +307,28 @@ impl<M: StateMachine> Site<M> {
         assert_ne!(self.kind(), Kind::Memory, "a node in memory cannot join again");
         self.stop(id);
         fs::remove_dir_all(self.path(id)).unwrap();
+    }
+
+    /// Proposes a command through this replica, and applies it exactly once, even across elections.
+    #[track_caller]
+    pub fn propose_at(&self, id: u64, command: &M::Command) -> M::Response
+    where
+        M::Command: Clone,
+    {
+        // A site may run on the data of another site, so the names are unique in the process.
+        static NAMES: AtomicU64 = AtomicU64::new(0);
+        let name = format!("site {}", NAMES.fetch_add(1, Ordering::Relaxed));
+        self.proposed.fetch_add(1, Ordering::Relaxed);
+        let node = self.nodes[&id].forwarding();
+        eventually("a command", || {
+            self.assert_runs(id);
+            block_on(node.propose_once(name.as_bytes(), command.clone())).ok()
+        })
+    }
+
+    /// Returns the number of commands that [`Site::propose_at`] has proposed.
+    pub fn proposed(&self) -> u64 {
+        self.proposed.load(Ordering::Relaxed)
     }
 
     fn started(&self) -> Vec<u64> {

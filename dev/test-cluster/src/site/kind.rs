@@ -13,6 +13,16 @@ pub enum Kind {
     Hosts,
 }
 
+/// Which replicas campaign when they hear no leader. A replica always campaigns if it is the only voter, or if
+/// its leader hands over or disconnects.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Elections {
+    Normal,
+    /// Only this replica campaigns. It then leads even while no majority answers.
+    OnlyBy(u64),
+    Never,
+}
+
 /// Turns each function that takes a [`Kind`] into the tests `on_nodes::NAME`, `on_own_storage::NAME` and
 /// `on_hosts::NAME`. The functions after `; except on own storage:` get only the first and the last.
 #[macro_export]

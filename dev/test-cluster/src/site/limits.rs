@@ -1,12 +1,17 @@
 //! Time limits that no slow machine reaches. They only end a test that hangs.
 
 use raft_rsm::transport::TcpLimits;
-use raft_rsm::{Addresses, ConnectOptions, Options};
+use raft_rsm::{Addresses, ConnectOptions, Options, ServeOptions};
 use test_support::TIME_LIMIT;
 
 /// Returns the options of a client that no slow machine makes give up.
 pub fn connect_options(addresses: impl Into<Addresses>) -> ConnectOptions {
     ConnectOptions::new(addresses).deadline(TIME_LIMIT).call_timeout(TIME_LIMIT).limits(extend_tcp)
+}
+
+/// Gives a node that runs without a site the time limits of a site.
+pub fn patient(options: ServeOptions) -> ServeOptions {
+    options.limits(extend_tcp).options(extend)
 }
 
 /// Returns limits with which no slow machine loses a connection.

@@ -18,18 +18,10 @@ use raft_rsm::{
 use tempfile::TempDir;
 use test_support::{TIME_LIMIT, free_members};
 
-use super::{CLUSTER, GROUP, Kind, connect_options, limits, node_ids};
+use super::{CLUSTER, Elections, GROUP, Kind, connect_options, limits, node_ids};
 
 /// Changes the options of the node or the host with this id.
 type Change<T> = Arc<dyn Fn(u64, T) -> T + Send + Sync>;
-
-/// Which replicas campaign when they hear no leader.
-#[derive(Copy, Clone)]
-pub(super) enum Elections {
-    Normal,
-    OnlyBy(u64),
-    Never,
-}
 
 #[derive(Clone)]
 pub(super) struct Setup {
@@ -111,10 +103,14 @@ impl Setup {
     /// Without `begin`, the node starts automatically.
     pub(super) fn serve_options(&self, id: u64, begin: Option<Begin>) -> ServeOptions {
         let dir = self.path(&id.to_string());
-        let mut options = match begin {
+        let options = match begin {
             Some(begin) => ServeOptions::new(&self.list, NodeId(id), dir, begin),
             None => ServeOptions::auto(&self.list, NodeId(id), dir),
         };
+        self.with_settings(id, options)
+    }
+
+    pub(super) fn with_settings(&self, id: u64, mut options: ServeOptions) -> ServeOptions {
         if self.kind == Kind::OwnStorage {
             options = options.own_storage(RedbStorage::factory());
         }

@@ -38,6 +38,12 @@ impl<M: StateMachine> Site<M> {
         self.nodes.values().filter(|raft| raft.status().running).count()
     }
 
+    /// Fails with the reason if this replica has stopped.
+    #[track_caller]
+    pub fn assert_runs(&self, id: u64) {
+        assert!(self.nodes[&id].status().running, "node {id}: {}", self.stop_reason(id));
+    }
+
     /// Waits until these replicas all meet the condition.
     #[track_caller]
     pub fn wait_for(&self, ids: &[u64], condition: impl Fn(&Status) -> bool) {
