@@ -31,7 +31,8 @@ pub use self::memory::{
     slow_to_elect,
 };
 pub use self::site::{
-    CLUSTER, Elections, GROUP, Kind, Site, connect_options, node_ids, patient, patient_limits,
+    CLUSTER, Elections, GROUP, Kind, Site, connect_options, node_ids, patient, patient_client,
+    patient_limits,
 };
 
 /// Asserts that `result` is an error whose text, with its causes, contains `words`.

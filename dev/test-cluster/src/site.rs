@@ -26,7 +26,7 @@ use raft_rsm::{
 use test_support::eventually;
 
 pub use self::kind::{Elections, Kind};
-pub use self::limits::{connect_options, patient, patient_limits};
+pub use self::limits::{connect_options, patient, patient_client, patient_limits};
 use self::setup::Setup;
 
 /// The cluster of all hosts.

@@ -1,12 +1,20 @@
 //! Time limits that no slow machine reaches. They only end a test that hangs.
 
 use raft_rsm::transport::TcpLimits;
-use raft_rsm::{Addresses, ConnectOptions, Options, ServeOptions};
+use raft_rsm::{Addresses, ClientOptions, ConnectOptions, Options, ServeOptions};
 use test_support::TIME_LIMIT;
 
 /// Returns the options of a client that no slow machine makes give up.
 pub fn connect_options(addresses: impl Into<Addresses>) -> ConnectOptions {
     ConnectOptions::new(addresses).deadline(TIME_LIMIT).call_timeout(TIME_LIMIT).limits(extend_tcp)
+}
+
+/// Like [`connect_options`], for a client with a connector of the test.
+pub fn patient_client() -> ClientOptions {
+    let mut options = ClientOptions::default();
+    options.deadline = TIME_LIMIT;
+    options.call_timeout = TIME_LIMIT;
+    options
 }
 
 /// Gives a node that runs without a site the time limits of a site.

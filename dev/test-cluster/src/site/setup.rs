@@ -12,8 +12,8 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::{MemoryStorage, RedbStorage};
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{
-    Begin, Client, ClientOptions, Cluster, ConnectOptions, NodeId, Options, Raft, Runtime,
-    ServeError, ServeOptions, StateMachine, Storage, Transport, block_on,
+    Begin, Client, Cluster, ConnectOptions, NodeId, Options, Raft, Runtime, ServeError,
+    ServeOptions, StateMachine, Storage, Transport, block_on,
 };
 use tempfile::TempDir;
 use test_support::{TIME_LIMIT, free_members};
@@ -51,13 +51,6 @@ impl Memory {
         let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
         let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
         Memory { storages: BTreeMap::new(), network: Arc::new(network), runtime }
-    }
-
-    fn client_options() -> ClientOptions {
-        let mut options = ClientOptions::default();
-        options.deadline = TIME_LIMIT;
-        options.call_timeout = TIME_LIMIT;
-        options
     }
 }
 
@@ -152,7 +145,7 @@ impl Setup {
         let of_hosts = options.connect_hosts();
         let client = match &self.memory {
             Some(Memory { network, runtime, .. }) => {
-                Client::new(network.connector(), Arc::clone(runtime), Memory::client_options())
+                Client::new(network.connector(), Arc::clone(runtime), limits::patient_client())
             }
             None if self.kind == Kind::Hosts => of_hosts.group(GROUP),
             None => options.connect(),
