@@ -16,7 +16,7 @@ pub struct Counter {
     value: u64,
     padding: Vec<u8>,
     pub(crate) never_blocks: bool,
-    pub(crate) probe: Arc<Probe>,
+    probe: Arc<Probe>,
 }
 
 impl Counter {

@@ -106,8 +106,8 @@ impl MemoryCluster {
         let reads = Hang::default();
         let storage = Arc::new(Flaky { inner: storage, fails, forgets, writes, reads });
         let probe = Arc::new(Probe::default());
-        let machine =
-            Counter { never_blocks: self.never_blocks, ..Counter::with(Arc::clone(&probe)) };
+        let mut machine = Counter::with(Arc::clone(&probe));
+        machine.never_blocks = self.never_blocks;
         let transport = self.network.transport(id);
         let started = Raft::start(
             options,
