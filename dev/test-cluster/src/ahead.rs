@@ -32,9 +32,12 @@ pub struct Ahead {
 
 #[derive(Default)]
 struct State {
-    /// The times of this clock and of the inner one at the latest reading.
-    now: Duration,
+    /// The time of the inner clock at the latest reading.
     inner_now: Duration,
+    /// The part of that time which counts.
+    counted: Duration,
+    /// The sum of all jumps.
+    ahead: Duration,
     /// The wakers of the sleeping tasks, by the time at which to wake them.
     sleepers: BTreeMap<(Duration, u64), Waker>,
     last_id: u64,
@@ -43,8 +46,8 @@ struct State {
 impl State {
     fn now(&mut self, inner: &dyn Runtime) -> Duration {
         let before = std::mem::replace(&mut self.inner_now, inner.now());
-        self.now += (self.inner_now - before).min(GAP_MAX) / SLOWDOWN;
-        self.now
+        self.counted += (self.inner_now - before).min(GAP_MAX);
+        self.counted / SLOWDOWN + self.ahead
     }
 }
 
@@ -62,7 +65,7 @@ impl Ahead {
     pub fn put_ahead(&self, by: Duration) {
         let due = {
             let mut state = self.state.lock().unwrap();
-            state.now += by;
+            state.ahead += by;
             let now = state.now(&*self.inner);
             let later = state.sleepers.split_off(&(now, u64::MAX));
             std::mem::replace(&mut state.sleepers, later)

@@ -58,10 +58,8 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
         {
             return value;
         }
+        // As on a real runtime, a panic ends only its own task.
         let step = executor.step();
-        assert!(
-            matches!(step, Step::Ran { .. } | Step::Time),
-            "the simulation has ended: {step:?}"
-        );
+        assert!(!matches!(step, Step::Idle | Step::Livelock), "the simulation is stuck: {step:?}");
     }
 }

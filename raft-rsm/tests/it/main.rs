@@ -11,6 +11,7 @@ mod layers;
 mod metrics_table;
 mod planted;
 mod runtimes;
+mod scenarios;
 mod storage_crash;
 mod storage_damage;
 mod storage_disk;

@@ -14,8 +14,10 @@ on_each_runtime! {
     commands_wait_for_the_write_in_progress
     follower_applies_delayed_entries_for_a_query
     responses_before_a_panic_reach_their_callers
-    #[needs_threads] panic_in_the_drivers_task_stops_the_node
-    #[needs_threads] only_machine_that_never_blocks_runs_inline
+    #[needs_threads]
+    panic_in_the_drivers_task_stops_the_node
+    #[needs_threads]
+    only_machine_that_never_blocks_runs_inline
 }
 
 type On = Arc<dyn Runtime>;

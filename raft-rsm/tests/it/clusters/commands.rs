@@ -20,7 +20,8 @@ on_each_runtime! {
     command_over_the_size_limit_is_refused
     command_that_cannot_be_deserialized_is_refused
     message_longer_than_the_packet_queue_is_sent
-    #[needs_threads] requests_over_the_limit_are_refused_as_busy
+    #[needs_threads]
+    requests_over_the_limit_are_refused_as_busy
     status_shows_applied_commands
     status_changes_end_when_the_replica_stops
     log_time_continues_after_a_leader_change

@@ -20,8 +20,10 @@ on_each_runtime! {
     rsm_shutdown_answers_all_pending_proposals
     uncommitted_proposal_ends_at_the_request_timeout
     proposal_ends_early_if_no_leader_is_found
-    #[needs_threads] slow_command_ends_at_the_request_timeout
-    #[needs_threads] slow_machine_does_not_delay_commits_or_heartbeats
+    #[needs_threads]
+    slow_command_ends_at_the_request_timeout
+    #[needs_threads]
+    slow_machine_does_not_delay_commits_or_heartbeats
     disk_failure_stops_the_replica_and_answers_callers
     missing_committed_entry_stops_the_replica
     dropped_task_stops_the_replica_and_answers_callers

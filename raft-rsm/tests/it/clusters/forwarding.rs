@@ -24,7 +24,8 @@ on_each_runtime! {
     each_node_accepts_all_kinds_of_proposals
     command_waits_for_the_next_leader
     command_without_a_leader_ends_without_effect
-    #[needs_threads] named_command_leaves_a_leader_that_was_replaced
+    #[needs_threads]
+    named_command_leaves_a_leader_that_was_replaced
     commands_during_transfers_are_all_applied_once
     plain_command_is_repeated_only_if_it_had_no_effect
     known_command_is_repeated_after_a_lost_answer

@@ -18,9 +18,11 @@ use crate::runtimes::on_each_runtime;
 on_each_runtime! {
     leader_with_a_hung_disk_is_replaced
     follower_with_a_hung_disk_does_not_delay_commits
-    #[needs_threads] queries_over_the_limit_do_not_block_proposals
+    #[needs_threads]
+    queries_over_the_limit_do_not_block_proposals
     operations_over_the_byte_limit_are_refused
-    #[needs_threads] snapshot_request_ends_at_its_timeout
+    #[needs_threads]
+    snapshot_request_ends_at_its_timeout
     proposals_over_the_uncommitted_limit_are_refused
     leader_changes_do_not_accumulate_hung_reads
     full_session_table_refuses_without_a_log_entry

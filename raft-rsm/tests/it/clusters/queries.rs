@@ -23,8 +23,10 @@ on_each_runtime! {
     lease_query_needs_no_round_until_the_lease_ends
     lease_query_without_a_lease_is_linearizable
     isolated_node_answers_stale_queries
-    #[needs_threads] hung_machine_does_not_delay_heartbeats
-    #[needs_threads] hung_query_does_not_delay_others_past_the_deadline
+    #[needs_threads]
+    hung_machine_does_not_delay_heartbeats
+    #[needs_threads]
+    hung_query_does_not_delay_others_past_the_deadline
 }
 
 type On = Arc<dyn Runtime>;

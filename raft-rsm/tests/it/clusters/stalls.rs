@@ -9,7 +9,8 @@ use test_cluster::{Command, MemoryCluster};
 use crate::runtimes::on_each_runtime;
 
 on_each_runtime! {
-    #[needs_threads] leader_with_hanging_machine_transfers_leadership
+    #[needs_threads]
+    leader_with_hanging_machine_transfers_leadership
 }
 
 type On = Arc<dyn Runtime>;

@@ -13,8 +13,10 @@ use crate::runtimes::on_each_runtime;
 
 on_each_runtime! {
     pending_queries_end_when_their_leader_stops_leading
-    #[needs_threads] snapshot_requested_during_another_gets_the_next_one
-    #[needs_threads] log_growth_during_a_snapshot_is_compacted
+    #[needs_threads]
+    snapshot_requested_during_another_gets_the_next_one
+    #[needs_threads]
+    log_growth_during_a_snapshot_is_compacted
 }
 
 type On = Arc<dyn Runtime>;
