@@ -3,4 +3,4 @@
 mod ledger;
 mod outvoted;
 mod replays;
-mod site;
+mod steps;

@@ -1,6 +1,5 @@
 //! Backups over the network. `tls/backup.rs` tests the role.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -9,12 +8,13 @@ use bytes::Bytes;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery};
-use raft_rsm::transport::{CallError, TcpConnector, TcpLimits};
+use raft_rsm::transport::{CallError, TcpConnector};
 use raft_rsm::{
-    BackupError, Begin, Client, ClientOptions, Cluster, NodeId, Raft, ServeOptions, StateMachine,
-    block_on, with_causes,
+    BackupError, Begin, Client, Cluster, NodeId, Raft, ServeOptions, StateMachine, block_on,
+    with_causes,
 };
-use test_cluster::{Command, Counter};
+use test_cluster::{Command, Counter, Kind, Site, patient, patient_client, patient_limits};
+use test_support::TIME_LIMIT;
 
 use crate::fakes::FnConnector;
 
@@ -28,16 +28,6 @@ fn alone() -> Cluster {
     "1=127.0.0.1:0".parse().unwrap()
 }
 
-fn serve<M: StateMachine>(dir: PathBuf, begin: Begin, machine: M) -> Raft<M> {
-    let options = ServeOptions::new(&alone(), ONE, dir, begin)
-        .storage(|storage| (storage.segment_bytes, storage.preallocate_bytes) = (4000, 0))
-        .options(|options| {
-            options.snapshot_chunk_bytes = 1000;
-            options.core.limits.kept_entries_max = 0;
-        });
-    block_on(options.serve(machine)).unwrap()
-}
-
 /// Returns a client whose requests pass through `change`. With `None`, it lets a request fail.
 fn client_of<M: StateMachine>(
     raft: &Raft<M>,
@@ -45,9 +35,9 @@ fn client_of<M: StateMachine>(
 ) -> Client<M> {
     let nodes = format!("1={}", raft.local_address().unwrap()).parse().unwrap();
     let runtime = Arc::new(ThreadRuntime::new());
-    let mut options = ClientOptions::default();
+    let mut options = patient_client();
     options.backoff_max = Duration::from_millis(1);
-    let tcp = TcpConnector::new(nodes, None, TcpLimits::default(), runtime.clone());
+    let tcp = TcpConnector::new(nodes, None, patient_limits(), runtime.clone());
     let connector = FnConnector::forwarding(tcp, move |to, request| {
         let lost = CallError::MaybeSent { to, reason: "the connection was closed".to_owned() };
         change(request).ok_or(lost)
@@ -55,58 +45,51 @@ fn client_of<M: StateMachine>(
     Client::new(Arc::new(connector), runtime, options)
 }
 
-/// A sole voter with the count 2, a snapshot and several files of the log.
-struct Node(Raft<Counter>, tempfile::TempDir);
+/// Returns a sole voter with the count 2, a snapshot and several files of the log.
+fn started() -> Site<Counter> {
+    let mut site = Site::stopped(Kind::Files, 1, |_| Counter::default());
+    site.set_serve_options(|_, options| {
+        options.storage(|storage| (storage.segment_bytes, storage.preallocate_bytes) = (4000, 0))
+    });
+    site.set_options(|options| {
+        options.snapshot_chunk_bytes = 1000;
+        options.core.limits.kept_entries_max = 0;
+    });
+    site.begin(1, Begin::Anew);
+    write(&site);
+    block_on(site.leader().snapshot()).unwrap();
+    write(&site);
+    site
+}
 
-impl Node {
-    fn start() -> Node {
-        let dir = tempfile::tempdir().unwrap();
-        let node = Node(serve(dir.path().join("data"), Begin::Anew, Counter::default()), dir);
-        node.write();
-        block_on(node.0.snapshot()).unwrap();
-        node.write();
-        node
-    }
-
-    fn write(&self) {
-        for command in
-            [Command::Pad(vec![7; 9000].into()), Command::Pad(vec![8; 9000].into()), Command::Inc]
-        {
-            block_on(self.0.forwarding().propose(command)).unwrap();
-        }
-    }
-
-    fn at(&self, name: &str) -> PathBuf {
-        self.1.path().join(name)
-    }
-
-    fn back_up(&self, client: &Client<Counter>) -> Result<Inspection, String> {
-        let to = self.at("backup");
-        block_on(client.back_up(ONE, &to, |_, _| ())).map_err(|error| with_causes(&error))
+fn write(site: &Site<Counter>) {
+    for command in
+        [Command::Pad(vec![7; 9000].into()), Command::Pad(vec![8; 9000].into()), Command::Inc]
+    {
+        block_on(site.leader().propose(command)).unwrap();
     }
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        block_on(self.0.shutdown());
-    }
+fn back_up(site: &Site<Counter>, client: &Client<Counter>) -> Result<Inspection, String> {
+    let to = site.path("backup");
+    block_on(client.back_up(ONE, &to, |_, _| ())).map_err(|error| with_causes(&error))
 }
 
 #[test]
 fn backup_has_the_state_of_its_start_and_can_be_restored() {
-    let node = Node::start();
+    let mut site = started();
     let calls = AtomicU64::new(0);
-    let client = client_of(&node.0, move |request| {
+    let client = client_of(site.leader(), move |request| {
         (request[1..].starts_with(&BEGIN) || calls.fetch_add(1, Relaxed) % 7 != 3)
             .then_some(request)
     });
-    let to = node.at("backup");
+    let to = site.path("backup");
     let mut reports = Vec::new();
     let progress = |done, total| {
         if done == 0 {
             // The node removes the files that it has begun to send.
             std::thread::scope(|scope| {
-                scope.spawn(|| (node.write(), block_on(node.0.snapshot()).unwrap()));
+                scope.spawn(|| (write(&site), block_on(site.leader().snapshot()).unwrap()));
             });
         }
         reports.push((done, total));
@@ -121,43 +104,43 @@ fn backup_has_the_state_of_its_start_and_can_be_restored() {
         use std::os::unix::fs::PermissionsExt;
         assert_eq!(to.metadata().unwrap().permissions().mode() & 0o077, 0);
     }
-    assert!(node.back_up(&client).unwrap_err().contains("choose a new directory"));
+    assert!(back_up(&site, &client).unwrap_err().contains("choose a new directory"));
 
-    let restored = node.at("restored");
+    site.wipe(1);
+    let restored = site.path(1);
     let runtime = Arc::new(ThreadRuntime::new());
     Inspection::back_up(&to, &restored).unwrap();
     let recovery = block_on(Recovery::open(&restored, Arc::new(StdFileSystem), runtime)).unwrap();
-    block_on(recovery.begin_cluster_as(ONE, &alone())).unwrap();
-    let raft = serve(restored, Begin::Again, Counter::default());
-    assert_eq!(block_on(raft.forwarding().propose(Command::Inc)), Ok(3));
-    block_on(raft.shutdown());
+    block_on(recovery.begin_cluster_as(ONE, site.list())).unwrap();
+    site.begin(1, Begin::Again);
+    assert_eq!(site.propose_at(1, &Command::Inc), 3);
 }
 
 #[test]
 fn failed_backup_is_no_backup_and_is_replaced() {
-    let node = Node::start();
+    let site = started();
     // The node does not know the backup with the id 0, as after a restart.
-    let forgets = client_of(&node.0, |request| match request[1..].starts_with(&READ) {
+    let forgets = client_of(site.leader(), |request| match request[1..].starts_with(&READ) {
         true => Some(vec![1, 18, 1, 0, 0, 0, 1].into()),
         false => Some(request),
     });
-    assert!(node.back_up(&forgets).unwrap_err().contains("begin the backup again"));
-    let error = Inspection::of(&node.at("backup")).unwrap_err().to_string();
+    assert!(back_up(&site, &forgets).unwrap_err().contains("begin the backup again"));
+    let error = Inspection::of(&site.path("backup")).unwrap_err().to_string();
     assert!(error.contains("the copy is incomplete"), "{error}");
-    node.back_up(&client_of(&node.0, Some)).unwrap();
+    back_up(&site, &client_of(site.leader(), Some)).unwrap();
 }
 
 #[test]
 fn node_limits_its_backups_and_their_chunks() {
-    let node = Node::start();
-    let client = client_of(&node.0, Some);
+    let site = started();
+    let client = client_of(site.leader(), Some);
     let call = |body: Vec<u8>| {
         let request = [&[1, 18], &*body].concat().into();
-        block_on(client.connector().call(ONE, request, Duration::from_secs(60))).unwrap()
+        block_on(client.connector().call(ONE, request, TIME_LIMIT)).unwrap()
     };
     let begin = |_| postcard::from_bytes::<u64>(&call(vec![0])[2..]).unwrap();
     let ids = [0; 4].map(begin);
-    assert!(node.back_up(&client).unwrap_err().contains("too many backups"));
+    assert!(back_up(&site, &client).unwrap_err().contains("too many backups"));
     for (chunk, text) in [
         ((0_u64, 0_u64, 1001_u64), "too long"),
         ((99, 0, 1), "no such chunk"),
@@ -167,20 +150,20 @@ fn node_limits_its_backups_and_their_chunks() {
         assert!(String::from_utf8_lossy(&answer).contains(text), "{answer:?}");
     }
     call(postcard::to_allocvec(&(2_u8, ids[0])).unwrap());
-    node.back_up(&client).unwrap();
+    back_up(&site, &client).unwrap();
 }
 
 #[test]
 fn released_node_and_other_storage_refuse_with_a_remedy() {
-    let node = Node::start();
-    let released = client_of(&node.0, |_| Some(vec![1, 77].into()));
-    assert!(node.back_up(&released).unwrap_err().contains("upgrade the node"));
+    let site = started();
+    let released = client_of(site.leader(), |_| Some(vec![1, 77].into()));
+    assert!(back_up(&site, &released).unwrap_err().contains("upgrade the node"));
 
     let in_memory = test_cluster::MemoryCluster::new(1, Arc::new(ThreadRuntime::new()));
-    let error = block_on(in_memory.client().back_up(ONE, &node.at("backup"), |_, _| ()));
+    let error = block_on(in_memory.client().back_up(ONE, &site.path("backup"), |_, _| ()));
     let Err(BackupError::Node { source, .. }) = error else { panic!("{error:?}") };
     assert!(source.to_string().contains("no data directory"), "{source}");
-    assert!(!node.at("backup").exists());
+    assert!(!site.path("backup").exists());
 }
 
 #[test]
@@ -188,7 +171,8 @@ fn state_in_a_database_is_backed_up_through_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let options = ServeOptions::new(&alone(), ONE, dir.path().join("data"), Begin::Anew)
         .options(|options| options.snapshot_log_bytes = 100);
-    let raft = block_on(options.serve(crate::storage_backup::Tokens::with_database())).unwrap();
+    let raft =
+        block_on(patient(options).serve(crate::storage_backup::Tokens::with_database())).unwrap();
     let is_in_database = |attempt: u64| {
         block_on(raft.forwarding().propose(())).unwrap();
         let local =

@@ -6,15 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::storage::MemoryStorage;
+use raft_rsm::testing::TestCluster;
 use raft_rsm::transport::Connector;
-use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
-use raft_rsm::{
-    Client, ClientError, ClientOptions, Configuration, Context, NodeId, Options, Raft,
-    SnapshotView, StateMachine, block_on,
-};
+use raft_rsm::{Client, ClientError, Context, NodeId, SnapshotView, StateMachine, block_on};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use test_cluster::patient_client;
+use test_support::TIME_LIMIT;
 
 use crate::fakes::FnConnector;
 
@@ -56,40 +54,19 @@ where
     }
 }
 
-struct Node<const NAME: usize>(Raft<Count<NAME>>, MemoryNetwork);
-
-impl<const NAME: usize> Node<NAME> {
-    fn start() -> Node<NAME> {
-        let runtime = Arc::new(ThreadRuntime::new());
-        let network = MemoryNetwork::new(runtime.clone(), MemoryOptions::default());
-        let storage = Arc::new(MemoryStorage::new(Configuration::new([ONE], [])));
-        let machine = Count(0, std::marker::PhantomData);
-        let raft =
-            Raft::start(Options::new(ONE), machine, storage, network.transport(ONE), runtime);
-        Node(block_on(raft).unwrap(), network)
-    }
-
-    fn client<M: StateMachine>(&self) -> Client<M> {
-        client(self.1.connector())
-    }
-}
-
-impl<const NAME: usize> Drop for Node<NAME> {
-    fn drop(&mut self) {
-        block_on(self.0.shutdown());
-    }
+fn started<const NAME: usize>() -> TestCluster<Count<NAME>> {
+    TestCluster::start(1, || Count(0, std::marker::PhantomData))
 }
 
 fn client<M: StateMachine>(connector: Arc<dyn Connector>) -> Client<M> {
-    let mut options = ClientOptions::default();
-    options.call_timeout = options.deadline;
-    Client::new(connector, Arc::new(ThreadRuntime::new()), options)
+    Client::new(connector, Arc::new(ThreadRuntime::new()), patient_client())
 }
 
 #[test]
 fn other_service_refuses_requests_that_it_could_decode() {
-    let node = Node::<1>::start();
-    let other = node.client::<Count<2>>();
+    let cluster = started::<1>();
+    let node = || cluster.network().connector();
+    let other = client::<Count<2>>(node());
     for result in [
         block_on(other.propose(&0)),
         block_on(other.propose_once(b"a", &0)),
@@ -101,18 +78,19 @@ fn other_service_refuses_requests_that_it_could_decode() {
         let Err(ClientError::Refused { reason }) = result else { panic!("{result:?}") };
         assert!(["another service", "apples", "pears"].iter().all(|it| reason.contains(it)));
     }
-    assert_eq!(block_on(node.client::<Count<1>>().propose(&0)), Ok(1));
-    assert_eq!(block_on(node.client::<Count<0>>().propose(&0)), Ok(2), "a client without a name");
+    assert_eq!(block_on(client::<Count<1>>(node()).propose(&0)), Ok(1));
+    assert_eq!(block_on(client::<Count<0>>(node()).propose(&0)), Ok(2), "a client without a name");
     assert_eq!(block_on(other.status(ONE)).unwrap().remembered.sessions.count, 0);
-    block_on(other.snapshot(ONE, Duration::from_secs(60))).unwrap();
+    block_on(other.snapshot(ONE, TIME_LIMIT)).unwrap();
 }
 
 #[test]
 fn undecodable_values_name_another_service_as_a_cause() {
-    let node = Node::<0>::start();
-    assert_eq!(block_on(node.client::<Count<1>>().propose(&0)), Ok(1), "a node without a name");
-    let asks = node.client::<Count<0, f64>>();
-    let expects = node.client::<Count<0, u8, f64>>();
+    let cluster = started::<0>();
+    let node = || cluster.network().connector();
+    assert_eq!(block_on(client::<Count<1>>(node()).propose(&0)), Ok(1), "a node without a name");
+    let asks = client::<Count<0, f64>>(node());
+    let expects = client::<Count<0, u8, f64>>(node());
     for error in [
         block_on(asks.propose(&0.0)).unwrap_err(),
         block_on(asks.query(&0.0)).unwrap_err(),
@@ -127,12 +105,13 @@ fn undecodable_values_name_another_service_as_a_cause() {
 
 #[test]
 fn released_node_gets_the_name_of_the_service_only_once() {
-    let node = Node::<0>::start();
+    let cluster = started::<0>();
+    let node = || cluster.network().connector();
     let named = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&named);
     // A released node knows no request that names a service. So such a request is replaced by one of an unknown
     // kind.
-    let connector = FnConnector::forwarding(node.1.connector(), move |_, request| {
+    let connector = FnConnector::forwarding(node(), move |_, request| {
         let names_service = request[1] & 32 != 0;
         counter.fetch_add(names_service.into(), Relaxed);
         Ok(if names_service { vec![1_u8, 77].into() } else { request })

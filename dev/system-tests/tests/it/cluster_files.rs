@@ -1,363 +1,169 @@
 //! Clusters on real files and TCP, on both runtimes.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::executor::block_on;
-use futures::future::join_all;
-use raft_rsm::raft_core::{Configuration, Member, NodeId, Role};
+use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::storage::fs::StdFileSystem;
-use raft_rsm::storage::{FileStorage, FileStorageOptions};
-use raft_rsm::transport::{
-    Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport, Transport,
-};
 use raft_rsm::{
-    Begin, Client, ClientOptions, Cluster, JoinError, MembershipChange, Options, Raft, Runtime,
-    ServeError, ServeOptions, connect, serve,
+    Begin, Cluster, Consistency, JoinError, MembershipChange, Raft, ServeError, ServeOptions,
+    block_on, serve,
 };
-use tempfile::TempDir;
-use test_cluster::{Ahead, Command, Counter, ELECTION_TIMEOUT, Probe};
-use test_support::{free_address, free_members};
+use test_cluster::{
+    Ahead, Command, Counter, ELECTION_TIMEOUT, Elections, Kind, Probe, connect_options,
+};
+use test_support::{TIME_LIMIT, eventually, free_address, free_members};
 
-use crate::teardown::shut_down_all;
+use crate::sockets::{Sockets, on_both_transports};
 
-/// A test that hangs fails after this time. No test depends on its value.
-const HANG_GUARD: Duration = Duration::from_secs(120);
+type Site = test_cluster::Site<Counter>;
 
-/// Creates the transport that belongs to a runtime.
-type Listen = Box<dyn Fn(TcpOptions) -> Arc<dyn Transport>>;
-type Connect = Box<dyn Fn(Cluster) -> Arc<dyn Connector>>;
-
-/// A runtime with its transport and its connector.
-struct Ground {
-    runtime: Arc<dyn Runtime>,
-    listen: Listen,
-    connect: Connect,
-    _tokio: Option<tokio::runtime::Runtime>,
+/// Returns three stopped nodes, and the probes of the nodes 1 to 4.
+fn stopped(sockets: Sockets) -> (Site, BTreeMap<u64, Arc<Probe>>) {
+    let probes = BTreeMap::from_iter((1..=4).map(|id| (id, Arc::default())));
+    let shared = probes.clone();
+    let mut site = Site::stopped(Kind::Files, 3, move |id| Counter::with(Arc::clone(&shared[&id])));
+    // Other tests run on the default event loop. These run on a thread for each task, or on tokio.
+    let threads = Arc::new(ThreadRuntime::new());
+    site.set_serve_options(move |_, options| sockets.serve(options.runtime(threads.clone())));
+    site.set_connect_options(move |options| sockets.connect(options));
+    (site, probes)
 }
 
-fn threads() -> Ground {
-    let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
-    let listening = Arc::clone(&runtime);
-    let connecting = Arc::clone(&runtime);
-    Ground {
-        runtime,
-        listen: Box::new(move |options| {
-            TcpTransport::bind(options, Arc::clone(&listening)).expect("a free port")
-        }),
-        connect: Box::new(move |cluster| {
-            TcpConnector::new(cluster, None, TcpLimits::default(), Arc::clone(&connecting))
-        }),
-        _tokio: None,
-    }
+/// Starts a node on another machine, where it knows no other node. Returns the member that a configuration must
+/// contain to let this node join.
+fn start_alone(site: &mut Site, id: u64, address: &str, begin: Begin) -> Member {
+    let alone = Cluster::new([(NodeId(id), address)]).unwrap();
+    let cluster = site.nodes.values().find_map(Raft::cluster_id);
+    let options = ServeOptions::new(&alone, NodeId(id), site.path("new machine"), begin)
+        .storage(|storage| storage.cluster = cluster);
+    site.serve(id, site.with_settings(id, options)).unwrap();
+    Member::of_incarnation(NodeId(id), site.nodes[&id].status().incarnation, address)
 }
 
-fn tokio() -> Ground {
-    use raft_rsm::runtime::TokioRuntime;
-    use raft_rsm::transport::{TokioConnector, TokioTransport};
-
-    let tokio = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .expect("a tokio runtime");
-    let runtime = Arc::new(TokioRuntime::new(tokio.handle().clone()));
-    let listening = Arc::clone(&runtime);
-    let connecting = Arc::clone(&runtime);
-    Ground {
-        runtime,
-        listen: Box::new(move |options| {
-            TokioTransport::bind(options, Arc::clone(&listening)).expect("a free port")
-        }),
-        connect: Box::new(move |cluster| {
-            TokioConnector::new(cluster, None, TcpLimits::default(), Arc::clone(&connecting))
-        }),
-        _tokio: Some(tokio),
+fn all_show(site: &Site, value: u64) {
+    for raft in site.nodes.values() {
+        let shown = || block_on(raft.query_with((), Consistency::Stale)).ok();
+        eventually("the value", || shown().filter(|shown| *shown == value));
     }
 }
 
-/// Three nodes with their data directories.
-struct Nodes {
-    ground: Ground,
-    /// The clock of all nodes. Their transports use the clock of the runtime instead.
-    clock: Arc<Ahead>,
-    cluster: Cluster,
-    dir: TempDir,
-    /// The number of times that each node was replaced by another machine.
-    replaced: BTreeMap<NodeId, usize>,
-    running: BTreeMap<NodeId, (Raft<Counter>, Arc<Probe>)>,
-    change: fn(&mut Options),
+/// Applies a command exactly once, even across an election.
+#[track_caller]
+fn apply(site: &Site, command: &Command) -> u64 {
+    block_on(site.client.session().propose(command)).unwrap()
 }
 
-impl Nodes {
-    fn start(ground: Ground, change: fn(&mut Options)) -> Nodes {
-        let cluster = free_addresses();
-        let dir = tempfile::tempdir().expect("a directory");
-        let clock = Arc::new(Ahead::new(Arc::clone(&ground.runtime)));
-        let running = BTreeMap::new();
-        let replaced = BTreeMap::new();
-        let mut nodes = Nodes { ground, clock, cluster, dir, replaced, running, change };
-        nodes.run_all(Begin::Anew);
-        nodes
-    }
-
-    fn run_all(&mut self, begin: Begin) {
-        for id in 1..=3 {
-            self.run(NodeId(id), begin);
-        }
-        self.leader();
-    }
-
-    fn dir(&self, id: NodeId) -> PathBuf {
-        let machine = self.replaced.get(&id).copied().unwrap_or_default();
-        self.dir.path().join(format!("{id}.{machine}"))
-    }
-
-    fn run(&mut self, id: NodeId, begin: Begin) {
-        let peers = self.cluster.clone();
-        let members = self.cluster.configuration();
-        self.run_as(id, peers, members, begin);
-    }
-
-    /// Starts a node with an empty directory, which knows no other node. Returns the member that a
-    /// configuration must contain to let this node join.
-    fn run_empty(&mut self, id: NodeId) -> Member {
-        let address = free_address();
-        let alone: Cluster = format!("{id}={address}").parse().expect("a cluster");
-        self.run_as(id, alone, Configuration::default(), Begin::Anew);
-        let incarnation = self.running[&id].0.status().incarnation;
-        Member::of_incarnation(id, incarnation, address)
-    }
-
-    /// Starts another machine with an empty directory and the same node id, while the old machine
-    /// keeps running. Returns the old machine, and the new one as a member.
-    fn run_beside(&mut self, id: NodeId) -> (Raft<Counter>, Member) {
-        let (old, _) = self.running.remove(&id).expect("it runs");
-        *self.replaced.entry(id).or_default() += 1;
-        (old, self.run_empty(id))
-    }
-
-    fn run_as(&mut self, id: NodeId, peers: Cluster, members: Configuration, begin: Begin) {
-        let runtime = Arc::clone(&self.clock) as Arc<dyn Runtime>;
-        let options = FileStorageOptions::new(self.dir(id), self.cluster.default_id(), id);
-        let fs = Arc::new(StdFileSystem);
-        let storage = match begin {
-            Begin::Anew => {
-                block_on(FileStorage::create(options, members, fs, Arc::clone(&runtime)))
-            }
-            Begin::Join => {
-                let nobody = Configuration::default();
-                block_on(FileStorage::create(options, nobody, fs, Arc::clone(&runtime)))
-            }
-            Begin::Again => block_on(FileStorage::open(options, fs, Arc::clone(&runtime))),
-        };
-        let storage = storage.expect("a sound directory");
-        let listen = TcpOptions::of_cluster(storage.identity(), peers);
-        let transport = (self.ground.listen)(listen.expect("a member"));
-        let mut options = Options::new(id);
-        options.core.election_timeout = ELECTION_TIMEOUT;
-        (self.change)(&mut options);
-        let probe = Arc::new(Probe::default());
-        let machine = Counter::with(Arc::clone(&probe));
-        let raft = block_on(Raft::start(options, machine, Arc::new(storage), transport, runtime));
-        self.running.insert(id, (raft.expect("it starts"), probe));
-    }
-
-    fn stop(&mut self, id: NodeId) {
-        let (raft, _) = self.running.remove(&id).expect("it runs");
-        block_on(raft.shutdown());
-    }
-
-    /// Stops all nodes at the same time. A leader that shuts down waits up to an election timeout
-    /// for a new leader. If the nodes were stopped one after the other, there could be several such
-    /// waits.
-    fn stop_all(&mut self) {
-        let stopped = self.running.values().map(|(raft, _)| raft.shutdown());
-        block_on(join_all(stopped));
-        self.running.clear();
-    }
-
-    fn client(&self) -> Client<Counter> {
-        let mut options = ClientOptions::default();
-        options.deadline = HANG_GUARD;
-        let connector = (self.ground.connect)(self.cluster.clone());
-        Client::new(connector, Arc::clone(&self.ground.runtime), options)
-    }
-
-    fn eventually(&self, what: &str, done: impl Fn() -> bool) {
-        let began = self.ground.runtime.now();
-        while !done() {
-            let late = self.ground.runtime.now().saturating_sub(began) > HANG_GUARD;
-            let nodes: Vec<_> = self.running.values().map(|(raft, _)| raft.status()).collect();
-            assert!(!late, "no {what} in time: {nodes:#?}");
-            block_on(self.ground.runtime.sleep(Duration::from_millis(5)));
-        }
-    }
-
-    fn all_show(&self, value: u64) {
-        for (_, probe) in self.running.values() {
-            self.eventually("the value", || probe.seen.lock().unwrap().value == value);
-        }
-    }
-
-    fn leader(&self) -> NodeId {
-        let leader = || self.running.values().find_map(|(raft, _)| raft.status().leader);
-        let runs = |id: NodeId| self.running.contains_key(&id);
-        self.eventually("leader", || {
-            if self.running.values().all(|(raft, _)| raft.status().role == Role::Follower) {
-                // Followers campaign only after an election timeout, so the clock is put ahead.
-                self.clock.put_ahead(ELECTION_TIMEOUT / 8);
-            }
-            leader().is_some_and(runs)
-        });
-        leader().expect("just seen")
-    }
+#[track_caller]
+fn change(site: &Site, change: &MembershipChange) -> Configuration {
+    block_on(site.client.change_membership(change, TIME_LIMIT)).unwrap()
 }
 
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        shut_down_all(self.running.values().map(|(raft, _)| raft));
-    }
-}
-
-fn free_addresses() -> Cluster {
-    free_members(3).parse().expect("a cluster")
-}
-
-fn commands_survive_restarts_of_leader_and_cluster(ground: Ground) {
-    let mut nodes = Nodes::start(ground, |_| ());
-    let client = nodes.client();
+fn commands_survive_restarts_of_leader_and_cluster(sockets: Sockets) {
+    let (mut site, _) = stopped(sockets);
+    site.found_stable(&[1, 2, 3]);
     for n in 1..=50 {
-        assert_eq!(block_on(client.propose(&Command::Inc)), Ok(n));
+        assert_eq!(block_on(site.client.propose(&Command::Inc)), Ok(n));
     }
-    let leader = nodes.leader();
-    nodes.stop(leader);
-    let answered = block_on(client.propose_until_answered(&Command::Inc)).expect("answered");
+    let leader = site.leader_id();
+    site.stop(leader);
+    let answered = block_on(site.client.propose_until_answered(&Command::Inc)).unwrap();
     assert!((51..=52).contains(&answered.response), "{answered:?}");
-    nodes.run(leader, Begin::Again);
-    nodes.all_show(answered.response);
-    nodes.stop_all();
-    nodes.run_all(Begin::Again);
-    let value = block_on(client.query(&())).expect("answered");
-    assert_eq!(value, answered.response);
-    nodes.all_show(value);
+    site.start(leader);
+    all_show(&site, answered.response);
+    // The cluster will need an election.
+    site.set_elections(Elections::Normal);
+    for id in 1..=3 {
+        site.restart(id);
+        site.wait_for_voters(&[1, 2, 3]);
+    }
+    site.stop_all();
+    (1..=3).for_each(|id| site.start(id));
+    assert_eq!(block_on(site.client.query(&())), Ok(answered.response));
+    all_show(&site, answered.response);
 }
 
-fn lagging_node_receives_a_snapshot_over_tcp(ground: Ground) {
-    let mut nodes = Nodes::start(ground, |options| {
+fn lagging_node_receives_a_snapshot_over_tcp(sockets: Sockets) {
+    let (mut site, probes) = stopped(sockets);
+    site.set_options(|options| {
         options.snapshot_log_bytes = 100_000;
         options.snapshot_chunk_bytes = 10_000;
         options.core.limits.kept_entries_max = 10;
     });
-    let client = nodes.client();
-    assert_eq!(block_on(client.propose(&Command::Inc)), Ok(1));
-    let leader = nodes.leader();
-    let victim = *nodes.running.keys().find(|id| **id != leader).expect("three nodes");
-    nodes.stop(victim);
+    site.found(&[1, 2, 3]);
+    assert_eq!(apply(&site, &Command::Inc), 1);
+    let victim = site.follower_ids()[0];
+    site.stop(victim);
+    let session = site.client.session();
     for n in 0..100_u32 {
         let padding = Vec::from_iter((0..20_000).map(|i| (i + n).to_le_bytes()[0]));
-        block_on(client.propose(&Command::Pad(padding.into()))).expect("applied");
+        block_on(session.propose(&Command::Pad(padding.into()))).unwrap();
     }
-    for (raft, _) in nodes.running.values() {
-        nodes.eventually("short log", || raft.status().log_bytes < 800_000);
-        assert!(raft.status().snapshot.is_some());
-    }
-    nodes.run(victim, Begin::Again);
-    assert_eq!(block_on(client.propose(&Command::Inc)), Ok(2));
-    nodes.all_show(2);
-    assert!(nodes.running[&victim].1.seen.lock().unwrap().restores >= 1);
-    nodes.stop(victim);
-    nodes.run(victim, Begin::Again);
-    nodes.all_show(2);
+    let others = Vec::from_iter(site.nodes.keys().copied());
+    site.wait_for(&others, |status| status.log_bytes < 800_000 && status.snapshot.is_some());
+    site.start(victim);
+    assert_eq!(apply(&site, &Command::Inc), 2);
+    all_show(&site, 2);
+    assert!(probes[&victim].seen.lock().unwrap().restores >= 1);
+    site.restart(victim);
+    all_show(&site, 2);
 }
 
 /// The new node starts with an empty directory and knows no other node. The leader finds it by its
 /// address in the configuration.
-fn a_node_joins_and_another_one_leaves(ground: Ground) {
-    let mut nodes = Nodes::start(ground, |options| {
+fn a_node_joins_and_another_one_leaves(sockets: Sockets) {
+    let (mut site, probes) = stopped(sockets);
+    site.set_options(|options| {
         options.snapshot_log_bytes = 20_000;
         options.core.limits.kept_entries_max = 10;
     });
-    let client = nodes.client();
-    block_on(client.propose(&Command::Pad(vec![7; 50_000].into()))).expect("applied");
+    site.found(&[1, 2, 3]);
+    apply(&site, &Command::Pad(vec![7; 50_000].into()));
+    let session = site.client.session();
     for n in 1..=20 {
-        assert_eq!(block_on(client.propose(&Command::Inc)), Ok(n));
+        assert_eq!(block_on(session.propose(&Command::Inc)), Ok(n));
     }
-    for (raft, _) in nodes.running.values() {
-        block_on(raft.snapshot()).expect("taken");
+    all_show(&site, 20);
+    for raft in site.nodes.values() {
+        block_on(raft.snapshot()).unwrap();
     }
-    let id = NodeId(4);
-    let leader = nodes.leader();
-    let joins = nodes.run_empty(id);
-    let change = MembershipChange::AddVoter(joins);
-    let joined = block_on(client.change_membership(&change, HANG_GUARD)).expect("joined");
-    assert!(joined.is_voter(id));
-    nodes.all_show(20);
-    assert!(nodes.running[&id].1.seen.lock().unwrap().restores >= 1);
+    site.wait_for(&[1, 2, 3], |status| status.log_bytes < 50_000);
+    let [leaves, dies] = site.follower_ids()[..] else { panic!("three nodes") };
+    let address = free_address();
+    let joins = start_alone(&mut site, 4, &address, Begin::Join);
+    assert!(change(&site, &MembershipChange::AddVoter(joins)).is_voter(NodeId(4)));
+    all_show(&site, 20);
+    assert!(probes[&4].seen.lock().unwrap().restores >= 1);
     // One node leaves and another one stops, so the cluster needs the new node.
-    let [leaves, dies] =
-        [1, 2, 3].map(NodeId).into_iter().filter(|other| *other != leader).collect::<Vec<_>>()[..]
-    else {
-        panic!("three nodes")
-    };
-    let change = MembershipChange::Remove(leaves);
-    let left = block_on(client.change_membership(&change, HANG_GUARD)).expect("left");
-    assert!(!left.contains(leaves));
-    nodes.stop(leaves);
-    nodes.stop(dies);
-    let answered = block_on(client.propose_until_answered(&Command::Inc)).expect("applied");
-    nodes.all_show(answered.response);
+    assert!(!change(&site, &MembershipChange::Remove(NodeId(leaves))).contains(NodeId(leaves)));
+    site.stop(leaves);
+    site.stop(dies);
+    all_show(&site, apply(&site, &Command::Inc));
     // After a restart with its own data, the node is still a member.
-    nodes.stop(id);
-    let address = joined.member(id).expect("a member").address.clone();
-    let alone = format!("{id}={address}").parse().expect("a cluster");
-    nodes.run_as(id, alone, Configuration::default(), Begin::Again);
-    nodes.all_show(answered.response);
+    site.stop(4);
+    start_alone(&mut site, 4, &address, Begin::Again);
+    all_show(&site, 21);
 }
 
 /// An operator replaced the machine of a node, but the old machine keeps running.
-fn replaced_machine_does_not_block_its_successor(ground: Ground) {
-    let mut nodes = Nodes::start(ground, |_| ());
-    let client = nodes.client();
-    assert_eq!(block_on(client.propose(&Command::Inc)), Ok(1));
-    nodes.all_show(1);
-    let leader = nodes.leader();
-    let [replaced, dies] =
-        [1, 2, 3].map(NodeId).into_iter().filter(|other| *other != leader).collect::<Vec<_>>()[..]
-    else {
-        panic!("three nodes")
-    };
-    let (old, new) = nodes.run_beside(replaced);
-    let change = MembershipChange::AddVoter(new.clone());
-    let changed = block_on(client.change_membership(&change, HANG_GUARD)).expect("admitted");
-    assert_eq!(changed.member(replaced), Some(&new));
+fn replaced_machine_does_not_block_its_successor(sockets: Sockets) {
+    let (mut site, _) = stopped(sockets);
+    site.found(&[1, 2, 3]);
+    assert_eq!(apply(&site, &Command::Inc), 1);
+    all_show(&site, 1);
+    let [replaced, dies] = site.follower_ids()[..] else { panic!("three nodes") };
+    let old = site.nodes.remove(&replaced).unwrap();
+    let new = start_alone(&mut site, replaced, &free_address(), Begin::Join);
+    let changed = change(&site, &MembershipChange::AddVoter(new.clone()));
+    assert_eq!(changed.member(new.id), Some(&new));
     // After this stop, there is no majority without the new machine.
-    nodes.stop(dies);
-    let answered = block_on(client.propose_until_answered(&Command::Inc)).expect("applied");
-    nodes.all_show(answered.response);
+    site.stop(dies);
+    all_show(&site, apply(&site, &Command::Inc));
     assert!(old.status().running);
     block_on(old.shutdown());
 }
 
-macro_rules! on_both_grounds {
-    ($($name:ident)*) => {
-        mod on_threads {
-            $(#[test] fn $name() {
-                super::$name(super::threads());
-            })*
-        }
-        mod on_tokio {
-            $(#[test] fn $name() {
-                super::$name(super::tokio());
-            })*
-        }
-    };
-}
-
-on_both_grounds! {
+on_both_transports! {
     commands_survive_restarts_of_leader_and_cluster
     lagging_node_receives_a_snapshot_over_tcp
     a_node_joins_and_another_one_leaves
@@ -366,127 +172,93 @@ on_both_grounds! {
 
 #[test]
 fn serve_creates_a_replica_once_and_reopens_it() {
-    let mut cluster: Cluster = {
-        let all = free_addresses();
-        format!("1={}", all.address(NodeId(1)).expect("a member")).parse().expect("a cluster")
-    };
-    let dir = tempfile::tempdir().expect("a directory");
+    let mut cluster: Cluster = free_members(1).parse().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("node");
-    let id = NodeId(1);
-    let machine = Counter::default;
+    let start = |cluster: &Cluster, id, begin| {
+        block_on(serve(cluster, NodeId(id), &dir, begin, Counter::default()))
+    };
 
-    let absent = block_on(serve(&cluster, id, &dir, Begin::Again, machine())).unwrap_err();
+    let absent = start(&cluster, 1, Begin::Again).unwrap_err();
     assert!(matches!(absent, ServeError::Storage(_)), "{absent}");
-    let stranger = block_on(serve(&cluster, NodeId(9), &dir, Begin::Anew, machine())).unwrap_err();
+    let stranger = start(&cluster, 9, Begin::Anew).unwrap_err();
     assert!(matches!(stranger, ServeError::NotAMember { .. }), "{stranger}");
 
     for (n, begin) in (1..).zip([Begin::Anew, Begin::Again, Begin::Again]) {
-        let raft = block_on(serve(&cluster, id, &dir, begin, machine())).expect("served");
-        let client = connect::<Counter>(&cluster);
-        assert_eq!(block_on(client.propose(&Command::Inc)), Ok(n));
-        let twice = block_on(serve(&cluster, id, &dir, Begin::Again, machine())).unwrap_err();
+        let raft = start(&cluster, 1, begin).unwrap();
+        let client = connect_options(&cluster).connect::<Counter>();
+        assert_eq!(block_on(client.session().propose(&Command::Inc)), Ok(n));
+        let twice = start(&cluster, 1, Begin::Again).unwrap_err();
         assert!(matches!(twice, ServeError::Storage(_)), "{twice}");
         block_on(raft.shutdown());
         // The next start uses another address and a member list with more nodes. It must succeed
         // all the same.
-        cluster = free_addresses();
+        cluster = free_members(3).parse().unwrap();
     }
-    let anew = block_on(serve(&cluster, id, &dir, Begin::Anew, machine())).unwrap_err();
+    let anew = start(&cluster, 1, Begin::Anew).unwrap_err();
     assert!(matches!(anew, ServeError::Storage(_)), "{anew}");
 }
 
 #[test]
 fn joining_replica_can_be_served_again_after_it_joined() {
-    let both = free_addresses();
-    let [first, second] = [1, 2].map(|id| (NodeId(id), both.address(NodeId(id)).expect("there")));
-    let alone: Cluster = format!("1={}", first.1).parse().expect("a cluster");
-    let dir = tempfile::tempdir().expect("a directory");
-    let dirs = [1, 2].map(|id: u64| dir.path().join(id.to_string()));
-    let run = |cluster: &Cluster, id: u64, begin| {
-        let dir = &dirs[usize::try_from(id).expect("small") - 1];
-        block_on(serve(cluster, NodeId(id), dir, begin, Counter::default()))
-    };
+    let mut site = Site::stopped(Kind::Files, 3, |_| Counter::default());
     let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
-    let early = ServeOptions::new(&both, NodeId(2), &dirs[1], Begin::Join).runtime(clock.clone());
+    let early = site.begin_options(2, Begin::Join).runtime(clock.clone());
     let lonely = clock.in_steps_of(ELECTION_TIMEOUT, early.serve(Counter::default())).unwrap_err();
     assert!(matches!(lonely, ServeError::Join(JoinError::NoAnswer { .. })), "{lonely}");
-    assert!(!dirs[1].exists());
+    assert!(!site.path(2).exists());
 
-    let leader = run(&alone, 1, Begin::Anew).expect("served");
-    let client = connect::<Counter>(&alone);
+    let all = site.list().clone();
+    let alone = Cluster::new([(NodeId(1), site.address(1))]).unwrap();
+    site.set_elections(Elections::Never).set_list(alone).begin(1, Begin::Anew);
+    let client = site.client.clone();
     assert_eq!(block_on(client.propose(&Command::Inc)), Ok(1));
-    let joins = run(&both, 2, Begin::Join).expect("served");
-    assert_eq!(joins.status().configuration, Configuration::default());
-    let member = Member::of_incarnation(second.0, joins.status().incarnation, second.1);
-    let change = MembershipChange::AddVoter(member);
-    let members = block_on(leader.change_membership(change)).expect("it is let in");
-    assert_eq!(members.voters().len(), 2);
-    block_on(joins.shutdown());
+    site.set_list(all).begin(2, Begin::Join);
+    let joins = site.nodes[&2].status();
+    assert_eq!(joins.configuration, Configuration::default());
+    let member = Member::of_incarnation(joins.id, joins.incarnation, site.address(2));
+    let members = block_on(site.nodes[&1].change_membership(MembershipChange::AddVoter(member)));
+    assert_eq!(members.unwrap().voters().len(), 2);
+    site.stop(2);
     // The next command needs the joined node: without it, there is no majority.
-    let joined = run(&both, 2, Begin::Again).expect("served again");
+    site.begin(2, Begin::Again);
     assert_eq!(block_on(client.propose(&Command::Inc)), Ok(2));
-    assert_eq!(joined.status().configuration.voters().len(), 2);
-    block_on(joined.shutdown());
-    block_on(leader.shutdown());
+    assert_eq!(site.nodes[&2].status().configuration.voters().len(), 2);
 }
 
 /// The operator names only the id and the address of the node. Without the node's incarnation, the
 /// change would succeed and change nothing: the cluster would still count on the lost disk.
 #[test]
 fn node_with_a_lost_disk_is_added_by_its_address() {
-    let cluster = free_addresses();
-    let dir = tempfile::tempdir().expect("a directory");
-    let data = |id: u64| dir.path().join(id.to_string());
-    let run = |id, begin| {
-        block_on(serve(&cluster, NodeId(id), data(id), begin, Counter::default())).expect("served")
-    };
-    let nodes = [1, 2, 3].map(|id| run(id, Begin::Anew));
-    let client = connect::<Counter>(&cluster);
-    assert_eq!(block_on(client.propose(&Command::Inc)), Ok(1));
-    let [first, second, third] = nodes;
-    block_on(third.shutdown());
-    std::fs::remove_dir_all(data(3)).expect("removed");
-    let third = run(3, Begin::Join);
-    let member = Member::new(NodeId(3), cluster.address(NodeId(3)).expect("a member"));
-    let change = MembershipChange::AddVoter(member);
-    let members = block_on(client.change_membership(&change, HANG_GUARD)).expect("added");
-    let added = members.member(NodeId(3)).expect("a member");
-    assert_eq!(added.incarnation, Some(third.status().incarnation));
+    let mut site = Site::stable(Kind::Files, 3);
+    assert_eq!(block_on(site.client.propose(&Command::Inc)), Ok(1));
+    let [other, lost] = site.follower_ids()[..] else { panic!("three nodes") };
+    site.wipe(lost);
+    site.begin(lost, Begin::Join);
+    let member = Member::new(NodeId(lost), site.address(lost));
+    let members = change(&site, &MembershipChange::AddVoter(member));
+    let added = members.member(NodeId(lost)).unwrap();
+    assert_eq!(added.incarnation, Some(site.nodes[&lost].status().incarnation));
     // The next command needs the node, because another one is gone.
-    block_on(second.shutdown());
-    assert_eq!(block_on(client.propose(&Command::Inc)), Ok(2));
-    block_on(first.shutdown());
-    block_on(third.shutdown());
+    site.stop(other);
+    assert_eq!(block_on(site.client.propose(&Command::Inc)), Ok(2));
 }
 
 /// The node runs again on another machine. The request goes to the leader's own handle, which
 /// cannot ask the machine for its incarnation first.
 #[test]
 fn leader_replaces_a_lost_disk_by_the_new_address() {
-    const THREE: NodeId = NodeId(3);
-    let cluster = free_addresses();
-    let dir = tempfile::tempdir().expect("a directory");
-    let run = |cluster: &Cluster, id, name: &str, begin| {
-        let data = dir.path().join(name);
-        block_on(serve(cluster, NodeId(id), data, begin, Counter::default())).expect("served")
-    };
-    let [one, two, lost] = [1, 2, 3].map(|id| run(&cluster, id, &id.to_string(), Begin::Anew));
-    let client = connect::<Counter>(&cluster);
-    assert_eq!(block_on(client.propose(&Command::Inc)), Ok(1));
-    // The addresses of the running nodes are not free, so the new address differs from them.
-    let elsewhere = free_addresses().address(THREE).expect("a member").to_owned();
-    let before = cluster.address(THREE).expect("a member");
-    let moved: Cluster = cluster.to_string().replace(before, &elsewhere).parse().expect("three");
-    block_on(lost.shutdown());
-    let three = run(&moved, 3, "new machine", Begin::Join);
-    assert_eq!(block_on(client.query(&())), Ok(1), "there is a leader again");
-    let leads = |raft: &&Raft<Counter>| raft.status().role == Role::Leader;
-    let leader = [&one, &two].into_iter().find(leads).expect("a leader");
-    let change = MembershipChange::AddVoter(Member::new(THREE, &*elsewhere));
-    let members = block_on(leader.change_membership(change)).expect("added");
-    let added = Member::of_incarnation(THREE, three.status().incarnation, elsewhere);
-    assert_eq!(members.member(THREE), Some(&added));
-    for raft in [one, two, three] {
-        block_on(raft.shutdown());
-    }
+    let mut site = Site::stable(Kind::Files, 3);
+    assert_eq!(block_on(site.client.propose(&Command::Inc)), Ok(1));
+    let lost = site.follower_ids()[1];
+    let id = NodeId(lost);
+    let elsewhere = free_address();
+    let moved = site.list().to_string().replace(site.address(lost), &elsewhere);
+    site.wipe(lost);
+    site.set_list(moved.parse().unwrap()).begin(lost, Begin::Join);
+    assert_eq!(block_on(site.client.query(&())), Ok(1));
+    let change = MembershipChange::AddVoter(Member::new(id, &*elsewhere));
+    let members = block_on(site.leader().change_membership(change)).unwrap();
+    let added = Member::of_incarnation(id, site.nodes[&lost].status().incarnation, elsewhere);
+    assert_eq!(members.member(id), Some(&added));
 }

@@ -7,7 +7,9 @@ use std::path::Path;
 
 use futures::StreamExt;
 use raft_rsm::{Begin, NodeId, Raft, ServeOptions, block_on};
+use test_cluster::patient;
 
+use crate::copy_dir;
 use crate::database_saves::blobs::Blobs;
 
 /// The database has the first of these blobs, and only the log has the others.
@@ -20,7 +22,8 @@ fn start(dir: &Path, begin: Begin) -> Raft<Blobs> {
             options.snapshot_log_bytes = 10_000;
             options.core.limits.kept_entries_max = 2;
         });
-    let raft = block_on(options.serve(Blobs::open(&dir.join("blobs.redb")).unwrap())).unwrap();
+    let raft =
+        block_on(patient(options).serve(Blobs::open(&dir.join("blobs.redb")).unwrap())).unwrap();
     assert!(block_on(raft.status_changes().any(async |status| status.leader.is_some())));
     raft
 }
@@ -43,17 +46,6 @@ fn assert_has_blobs(raft: &Raft<Blobs>, count: u64) {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let to = to.join(entry.file_name());
-        match entry.path().is_dir() {
-            true => copy(&entry.path(), &to),
-            false => drop(fs::copy(entry.path(), to).unwrap()),
-        }
-    }
-}
-
 #[test]
 #[ignore = "it writes the data of a new release to the folder in the variable STORED"]
 fn write_data() {
@@ -65,7 +57,7 @@ fn write_data() {
     assert!(block_on(raft.status_changes().any(async |status| status.snapshot_bytes == 1)));
     // A copy of the running node has the files that a crash leaves.
     let folder = Path::new(&folder);
-    copy(dir.path(), folder);
+    copy_dir(dir.path(), folder);
     // The node needs neither its reserve nor most of the zeroes at the end of its log.
     fs::remove_file(folder.join("raft/reserve")).unwrap();
     for log in fs::read_dir(folder.join("raft/log")).unwrap().map(|entry| entry.unwrap().path()) {
@@ -82,7 +74,7 @@ fn node_opens_database_and_bookmark_of_each_release() {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../raft-rsm/tests/it/database_released");
     for release in fs::read_dir(releases).unwrap() {
         let dir = tempfile::tempdir().unwrap();
-        copy(&release.unwrap().path(), dir.path());
+        copy_dir(&release.unwrap().path(), dir.path());
         // At the second start, the node has saved the state in its own formats.
         for count in [BLOBS, 2 * BLOBS] {
             let raft = start(dir.path(), Begin::Again);

@@ -2,8 +2,8 @@
 
 mod followers;
 pub(crate) mod hub;
-mod own_storage;
+pub(crate) mod own_storage;
 pub(crate) mod pipes;
 mod plug_ins;
-pub(crate) mod site;
 mod streams;
+pub(crate) mod sum;

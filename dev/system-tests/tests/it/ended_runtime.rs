@@ -11,6 +11,7 @@ use raft_rsm::{
     Begin, Cluster, ClusterId, ConnectOptions, Context, NodeId, Runtime, ServeOptions,
     SnapshotView, StateMachine, SubscriptionError, block_on, checked_snapshot_of,
 };
+use test_cluster::{connect_options, patient};
 
 fn new_tokio() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
@@ -111,9 +112,9 @@ fn node_in_tokios_context_finds_tokio_and_ends_with_it() {
         let cluster: Cluster = test_support::free_members(1).parse().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let tokio = new_tokio();
-        let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
+        let options = patient(ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew));
         let raft = block_on(options.tokio_context(tokio.handle().clone()).serve(machine)).unwrap();
-        let client = ConnectOptions::new(&cluster).connect::<M>();
+        let client = connect_options(&cluster).connect::<M>();
         assert!(block_on(client.propose(&())).unwrap());
         drop(tokio);
         block_on(raft.stopped());

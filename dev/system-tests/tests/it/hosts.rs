@@ -2,25 +2,21 @@
 
 mod failures;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::collections::BTreeSet;
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use futures::future::join_all;
-use raft_rsm::host::{Concern, GroupError, GroupId, Host, HostClient, HostOptions};
+use raft_rsm::host::{Concern, GroupError, GroupId, Host, HostOptions};
 use raft_rsm::storage::Inspection;
 use raft_rsm::testing::Counter;
-use raft_rsm::{
-    Begin, Cluster, ClusterId, ConnectOptions, Context, NodeId, SnapshotView, StateMachine,
-    block_on, connect, serve, with_causes,
-};
-use test_cluster::assert_fails;
-use test_support::{eventually, free_members};
+use raft_rsm::{Begin, Cluster, ClusterId, Context, NodeId, SnapshotView, StateMachine, block_on};
+use test_cluster::{CLUSTER, Kind, assert_fails, connect_options, node_ids};
+use test_support::eventually;
 
-const CLUSTER: ClusterId = ClusterId(7);
+use crate::copy_dir;
+
 pub(crate) const ONE: GroupId = GroupId(1);
 pub(crate) const TWO: GroupId = GroupId(2);
 
@@ -34,7 +30,7 @@ const SLOW_TO_DROP: u64 = 1 << 50;
 static DROP_GATE: RwLock<()> = RwLock::new(());
 
 /// A sum. Each `KIND` is another machine.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Sum<const KIND: usize = 0>(pub(crate) u64);
 
 impl<const KIND: usize> Drop for Sum<KIND> {
@@ -78,104 +74,70 @@ impl<const KIND: usize> StateMachine for Sum<KIND> {
     }
 }
 
-pub(crate) struct Site {
-    pub(crate) list: Cluster,
-    pub(crate) hosts: BTreeMap<u64, Host>,
-    pub(crate) client: HostClient,
-    dir: tempfile::TempDir,
+pub(crate) type Site = test_cluster::Site<Sum>;
+
+pub(crate) fn stopped(count: usize) -> Site {
+    let mut site = Site::stopped(Kind::Hosts, count, |_| Sum(0));
+    site.set_host_options(|_, host| host.machine(|_| Sum::<1>(100)));
+    site
 }
 
-pub(crate) fn connect_options(list: &Cluster) -> ConnectOptions {
-    ConnectOptions::new(list)
-        .cluster_id(CLUSTER)
-        .deadline(Duration::from_secs(60))
-        .call_timeout(Duration::from_secs(20))
+/// Returns running hosts without groups.
+pub(crate) fn started(count: usize) -> Site {
+    let mut site = stopped(count);
+    site.ids().into_iter().for_each(|id| site.start(id));
+    site
 }
 
-fn ids(hosts: &[u64]) -> Vec<NodeId> {
-    hosts.iter().copied().map(NodeId).collect()
+pub(crate) trait Groups {
+    fn create(&self, group: GroupId, hosts: &[u64]) -> Result<(), GroupError>;
+
+    fn add(&self, group: GroupId, add: u64) -> u64;
+
+    fn wait_for_sum(&self, group: GroupId, host: u64, sum: u64);
 }
 
-impl Site {
-    pub(crate) fn stopped(count: usize) -> Site {
-        let list = free_members(count).parse().unwrap();
-        let client = connect_options(&list).connect_hosts();
-        Site { list, hosts: BTreeMap::new(), client, dir: tempfile::tempdir().unwrap() }
+impl Groups for Site {
+    fn create(&self, group: GroupId, hosts: &[u64]) -> Result<(), GroupError> {
+        block_on(self.host_client.create::<Sum>(group, &node_ids(hosts)))
     }
 
-    pub(crate) fn new(count: usize) -> Site {
-        let mut site = Site::stopped(count);
-        (1..=count as u64).for_each(|id| site.start(id, |it| it));
-        site
-    }
-
-    pub(crate) fn path(&self, name: impl ToString) -> PathBuf {
-        self.dir.path().join(name.to_string())
-    }
-
-    pub(crate) fn options(&self, id: u64, list: &Cluster) -> HostOptions {
-        fs::create_dir_all(self.path(id)).unwrap();
-        HostOptions::new(CLUSTER, list, NodeId(id), self.path(id))
-            .machine(|_| Sum::<0>(0))
-            .machine(|_| Sum::<1>(100))
-    }
-
-    pub(crate) fn start(&mut self, id: u64, change: impl FnOnce(HostOptions) -> HostOptions) {
-        self.hosts.insert(id, block_on(change(self.options(id, &self.list)).serve()).unwrap());
-    }
-
-    pub(crate) fn stop(&mut self, id: u64) {
-        block_on(self.hosts.remove(&id).unwrap().shutdown());
-    }
-
-    /// Copies the directory of a stopped host to the folder `copy`.
-    fn copy(&self, id: u64) {
-        fs::create_dir_all(self.path("copy/shared/log")).unwrap();
-        for folder in ["shared", "shared/log"] {
-            let files = fs::read_dir(self.path(id).join(folder)).unwrap().map(Result::unwrap);
-            for file in files.filter(|it| it.path().is_file()) {
-                fs::copy(file.path(), self.path("copy").join(folder).join(file.file_name()))
-                    .unwrap();
-            }
-        }
-    }
-
-    pub(crate) fn create(&self, group: GroupId, hosts: &[u64]) -> Result<(), GroupError> {
-        block_on(self.client.create::<Sum>(group, &ids(hosts)))
-    }
-
-    pub(crate) fn add(&self, group: GroupId, add: u64) -> u64 {
-        block_on(self.client.group::<Sum>(group).session().propose(&add)).unwrap()
+    fn add(&self, group: GroupId, add: u64) -> u64 {
+        block_on(self.host_client.group::<Sum>(group).session().propose(&add)).unwrap()
     }
 
     #[track_caller]
-    pub(crate) fn wait_for(&self, group: GroupId, host: u64, sum: u64) {
-        let client = self.client.group::<Sum>(group);
+    fn wait_for_sum(&self, group: GroupId, host: u64, sum: u64) {
+        let client = self.host_client.group::<Sum>(group);
         eventually("the sum", || {
             block_on(client.query_at(NodeId(host), &())).ok().filter(|it| *it == sum)
         });
     }
 }
 
-impl Drop for Site {
-    fn drop(&mut self) {
-        block_on(join_all(self.hosts.values().map(Host::shutdown)));
-    }
+/// Copies the directory of the stopped host 1 to the folder `copy`.
+fn copy_first_host(site: &Site) {
+    copy_dir(&site.path("1/shared"), &site.path("copy/shared"));
+}
+
+/// Returns a list with only this host of the site.
+fn list_of_one(site: &Site, id: u64) -> Cluster {
+    Cluster::new([(NodeId(id), site.address(id))]).unwrap()
 }
 
 #[test]
 fn groups_share_connections_and_survive_a_restart() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     let groups = (10..22).map(GroupId);
-    block_on(site.client.create::<Sum<1>>(ONE, &ids(&[1, 2, 3]))).unwrap();
+    block_on(site.host_client.create::<Sum<1>>(ONE, &node_ids(&[1, 2, 3]))).unwrap();
     for group in groups.clone() {
         site.create(group, &[3, 1, 2]).unwrap();
         assert_eq!(site.add(group, group.0), group.0);
     }
     let counters = site.hosts[&1].group::<Sum<1>>(ONE).unwrap().metrics().transport.unwrap();
     assert_eq!(counters.connects - counters.reconnects, 2);
-    (1..=3).for_each(|id| site.stop(id));
-    (1..=3).for_each(|id| site.start(id, |it| it));
+    site.stop_all();
+    (1..=3).for_each(|id| site.start(id));
     groups.for_each(|group| assert_eq!(site.add(group, 1), group.0 + 1));
     for (id, host) in &site.hosts {
         let forwarding = host.group::<Sum<1>>(ONE).unwrap().forwarding();
@@ -188,102 +150,106 @@ fn groups_share_connections_and_survive_a_restart() {
 
 #[test]
 fn returning_host_gets_its_share_of_the_leaders() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     (0..9).for_each(|group| site.create(GroupId(group), &[1, 2, 3]).unwrap());
     site.stop(3);
     (0..9).for_each(|group| _ = site.add(GroupId(group), 1));
-    site.start(3, |it| it);
+    site.start(3);
     let leaders = || BTreeSet::from_iter(site.hosts[&1].groups().iter().filter_map(|it| it.leader));
     eventually("leaders on all hosts", || (leaders().len() == 3).then_some(()));
 }
 
 #[test]
 fn client_follows_a_group_to_an_unlisted_host() {
-    let mut site = Site::stopped(2);
-    let short: Cluster = format!("1={}", site.list.address(NodeId(1)).unwrap()).parse().unwrap();
-    let first = site.options(1, &short);
-    site.start(1, |_| first);
-    site.start(2, |it| it);
+    let mut site = stopped(2);
+    let all = site.list().clone();
+    let short = list_of_one(&site, 1);
+    site.set_list(short.clone()).start(1);
+    site.set_list(all).start(2);
     site.create(ONE, &[1]).unwrap();
-    block_on(site.client.place(ONE, &ids(&[1, 2]))).unwrap();
-    let client = connect_options(&short).connect_hosts().group::<Sum>(ONE);
+    block_on(site.host_client.place(ONE, &node_ids(&[1, 2]))).unwrap();
+    let client = connect_options(&short).cluster_id(CLUSTER).connect_hosts().group::<Sum>(ONE);
     let session = client.session();
     assert_eq!(block_on(session.propose(&5)), Ok(5));
     eventually("the second host", || {
         block_on(client.query(&())).ok().filter(|_| client.nodes().len() == 2)
     });
-    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    block_on(site.host_client.place(ONE, &node_ids(&[2]))).unwrap();
     assert_eq!(block_on(session.propose(&1)), Ok(6));
 
     site.create(ONE, &[1]).unwrap();
     assert_eq!(site.hosts[&1].groups(), []);
-    block_on(site.client.place(ONE, &ids(&[1]))).unwrap();
+    block_on(site.host_client.place(ONE, &node_ids(&[1]))).unwrap();
     assert_eq!(block_on(session.propose(&1)), Ok(7));
 }
 
 #[test]
 fn drain_replaces_a_host_that_is_down() {
-    let mut site = Site::new(4);
+    let mut site = started(4);
     for group in [ONE, TWO] {
         site.create(group, &[1, 2, 3]).unwrap();
         site.add(group, 3);
     }
     site.stop(1);
-    block_on(site.client.drain(&ids(&[1]))).unwrap();
-    [ONE, TWO].into_iter().for_each(|group| site.wait_for(group, 4, 3));
-    assert_fails(block_on(site.client.drain(&ids(&[1, 2]))), "add a host");
-    site.start(1, HostOptions::without_healing);
+    block_on(site.host_client.drain(&node_ids(&[1]))).unwrap();
+    [ONE, TWO].into_iter().for_each(|group| site.wait_for_sum(group, 4, 3));
+    assert_fails(block_on(site.host_client.drain(&node_ids(&[1, 2]))), "add a host");
+    site.start_host(1, HostOptions::without_healing);
     eventually("its old replicas", || {
-        block_on(site.client.groups(NodeId(1))).ok().filter(|it| it.len() == 2)
+        block_on(site.host_client.groups(NodeId(1))).ok().filter(|it| it.len() == 2)
     });
-    block_on(site.client.drain(&ids(&[1]))).unwrap();
+    block_on(site.host_client.drain(&node_ids(&[1]))).unwrap();
     assert_eq!(site.hosts[&1].groups(), []);
 }
 
 #[test]
 fn drain_passes_over_a_host_at_its_limit() {
-    let mut site = Site::stopped(3);
-    (1..=3).for_each(|id| site.start(id, |it| it.groups_max(if id == 2 { 0 } else { 1 })));
+    let mut site = stopped(3);
+    (1..=3).for_each(|id| site.start_host(id, |it| it.groups_max(if id == 2 { 0 } else { 1 })));
     site.create(ONE, &[1]).unwrap();
-    block_on(site.client.drain(&ids(&[1]))).unwrap();
-    site.wait_for(ONE, 3, 0);
+    block_on(site.host_client.drain(&node_ids(&[1]))).unwrap();
+    site.wait_for_sum(ONE, 3, 0);
 }
 
 #[test]
 fn move_refuses_a_group_that_an_old_copy_leads_too() {
-    let mut site = Site::new(2);
+    let mut site = started(2);
     site.create(ONE, &[1]).unwrap();
     site.stop(1);
-    site.copy(1);
-    site.start(1, |it| it);
-    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    copy_first_host(&site);
+    site.start(1);
+    block_on(site.host_client.place(ONE, &node_ids(&[2]))).unwrap();
     site.add(ONE, 5);
-    [1, 2].into_iter().for_each(|id| site.stop(id));
+    site.stop_all();
     fs::remove_dir_all(site.path(1)).unwrap();
     fs::rename(site.path("copy"), site.path(1)).unwrap();
     // Neither host lists the other, so the old copy cannot notice its age.
-    for (id, address) in site.list.clone().addresses() {
-        let alone = site.options(id.0, &format!("{id}={address}").parse().unwrap());
-        site.start(id.0, |_| alone);
-        eventually("a leader", || block_on(site.client.describe(id, ONE)).ok()?.leader);
+    let all = site.list().clone();
+    for id in [1, 2] {
+        let alone = list_of_one(&site, id);
+        site.set_list(alone).start(id);
+        site.set_list(all.clone());
+        eventually("a leader", || {
+            block_on(site.host_client.describe(NodeId(id), ONE)).ok()?.leader
+        });
     }
-    let brief = connect_options(&site.list).deadline(Duration::from_secs(1)).connect_hosts();
-    let refusal = || block_on(brief.place(ONE, &ids(&[1]))).unwrap_err().to_string();
+    let brief = site.connect_options().deadline(Duration::from_secs(1)).connect_hosts();
+    let refusal = || block_on(brief.place(ONE, &node_ids(&[1]))).unwrap_err().to_string();
     eventually("the reason", || refusal().contains("both lead").then_some(()));
-    site.wait_for(ONE, 2, 5);
+    site.wait_for_sum(ONE, 2, 5);
 }
 
 #[test]
 fn files_of_a_moved_replica_vanish_when_its_work_ends() {
-    let mut site = Site::stopped(2);
-    site.start(1, |it| it.options(|_, options| options.shutdown_timeout = Duration::ZERO));
-    site.start(2, |it| it);
+    let mut site = stopped(2);
+    site.start_host(1, |it| it.options(|_, options| options.shutdown_timeout = Duration::ZERO));
+    site.start(2);
     site.create(ONE, &[1]).unwrap();
     site.add(ONE, SLOW_TO_DROP);
     let folder = site.path("1/groups/1");
     let gate = DROP_GATE.write();
     fs::create_dir_all(&folder).unwrap();
-    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    block_on(site.host_client.place(ONE, &node_ids(&[2]))).unwrap();
     assert!(folder.exists());
     drop(gate);
     eventually("the removal", || (!folder.exists()).then_some(()));
@@ -291,38 +257,37 @@ fn files_of_a_moved_replica_vanish_when_its_work_ends() {
 
 #[test]
 fn host_refuses_a_group_with_invalid_options() {
-    let mut site = Site::stopped(1);
-    site.start(1, |it| it.options(|_, options| options.snapshot_chunk_bytes = 0));
+    let mut site = stopped(1);
+    site.start_host(1, |it| it.options(|_, options| options.snapshot_chunk_bytes = 0));
     assert_fails(site.create(ONE, &[1]), "snapshot_chunk_bytes");
 }
 
 #[test]
 fn repeated_creation_does_not_revive_a_lost_replica() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     site.create(ONE, &[1, 2, 3]).unwrap();
     site.add(ONE, 5);
-    site.stop(1);
-    fs::remove_dir_all(site.path(1)).unwrap();
-    site.start(1, HostOptions::without_healing);
+    site.wipe(1);
+    site.start_host(1, HostOptions::without_healing);
     site.create(ONE, &[1, 2, 3]).unwrap();
     assert_eq!(site.add(ONE, 1), 6);
     assert_eq!(site.hosts[&1].groups(), [], "neither the call nor a packet creates a replica");
-    block_on(site.client.place(ONE, &ids(&[1, 2, 3]))).unwrap();
-    site.wait_for(ONE, 1, 6);
+    block_on(site.host_client.place(ONE, &node_ids(&[1, 2, 3]))).unwrap();
+    site.wait_for_sum(ONE, 1, 6);
 }
 
 #[test]
 fn id_of_a_group_is_not_used_twice() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     site.create(ONE, &[1]).unwrap();
-    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    block_on(site.host_client.place(ONE, &node_ids(&[2]))).unwrap();
     site.stop(2);
     assert_fails(site.create(ONE, &[3]), "as host 1 knows");
     site.stop(1);
     site.create(ONE, &[3]).unwrap();
-    site.start(2, |it| it);
-    let client = connect_options(&site.list).connect_hosts();
-    for hosts in [ids(&[2]), ids(&[3]), ids(&[2, 3])] {
+    site.start(2);
+    let client = site.connect_options().connect_hosts();
+    for hosts in [node_ids(&[2]), node_ids(&[3]), node_ids(&[2, 3])] {
         assert_fails(block_on(client.place(ONE, &hosts)), "two groups have the id 1");
     }
     for host in site.hosts.values() {
@@ -332,11 +297,11 @@ fn id_of_a_group_is_not_used_twice() {
 
 #[test]
 fn damaged_log_of_one_group_is_repaired() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     let rare = 0x1234_5678_9abc;
     [ONE, TWO].into_iter().for_each(|group| site.create(group, &[1, 2, 3]).unwrap());
-    site.wait_for(ONE, 1, site.add(ONE, rare));
-    site.wait_for(TWO, 1, site.add(TWO, 5));
+    site.wait_for_sum(ONE, 1, site.add(ONE, rare));
+    site.wait_for_sum(TWO, 1, site.add(TWO, 5));
     site.stop(1);
     let segment = fs::read_dir(site.path("1/shared/log")).unwrap().next().unwrap().unwrap().path();
     let mut bytes = fs::read(&segment).unwrap();
@@ -344,22 +309,22 @@ fn damaged_log_of_one_group_is_repaired() {
     let at = bytes.windows(command.len()).rposition(|it| it == command).unwrap();
     bytes[at] ^= 1;
     fs::write(segment, bytes).unwrap();
-    site.start(1, |it| it);
-    site.wait_for(ONE, 1, site.add(ONE, 1));
-    site.wait_for(TWO, 1, 5);
-    assert_eq!(block_on(site.client.status(NodeId(1))).unwrap().problems, 0);
+    site.start(1);
+    site.wait_for_sum(ONE, 1, site.add(ONE, 1));
+    site.wait_for_sum(TWO, 1, 5);
+    assert_eq!(block_on(site.host_client.status(NodeId(1))).unwrap().problems, 0);
 }
 
 #[test]
 fn hanging_or_panicking_machine_stops_no_other_group() {
-    let site = Site::new(1);
+    let site = started(1);
     let three = GroupId(3);
     [ONE, TWO, three].into_iter().for_each(|group| site.create(group, &[1]).unwrap());
     thread::scope(|scope| {
         let _closed = GATE.write();
         scope.spawn(|| site.add(ONE, HANG));
         eventually("the command", || HANGS.load(Ordering::Relaxed).then_some(()));
-        block_on(site.client.group::<Sum>(TWO).propose(&PANIC)).unwrap_err();
+        block_on(site.host_client.group::<Sum>(TWO).propose(&PANIC)).unwrap_err();
         let problem = || site.hosts[&1].groups().remove(1).problem;
         eventually("the panic", || problem().filter(|it| it.contains("a planned panic")));
         assert_eq!(site.add(three, 1), 1);
@@ -368,33 +333,35 @@ fn hanging_or_panicking_machine_stops_no_other_group() {
 
 #[test]
 fn backups_of_a_single_node_and_of_a_group_become_groups() {
-    let site = Site::new(2);
-    let alone = free_members(1).parse().unwrap();
-    let node =
-        block_on(serve(&alone, NodeId(1), site.path("node"), Begin::Anew, Sum::<0>(0))).unwrap();
-    block_on(connect::<Sum>(&alone).session().propose(&5)).unwrap();
-    block_on(node.shutdown());
-    Inspection::back_up(&site.path("node"), &site.path("first")).unwrap();
+    let site = started(2);
+    let mut alone = Site::new(Kind::Files, 1);
+    block_on(alone.client.session().propose(&5)).unwrap();
+    alone.stop(1);
+    Inspection::back_up(&alone.path(1), &site.path("first")).unwrap();
     let restore = |group, name| block_on(site.hosts[&2].restore::<Sum>(group, &site.path(name)));
     assert_fails(restore(ONE, "missing"), "missing");
     restore(ONE, "first").unwrap();
     assert_fails(restore(ONE, "first"), "exists already");
-    block_on(site.client.place(ONE, &ids(&[1, 2]))).unwrap();
+    block_on(site.host_client.place(ONE, &node_ids(&[1, 2]))).unwrap();
     assert_eq!(site.add(ONE, 1), 6);
-    block_on(site.client.group::<Sum>(ONE).back_up(NodeId(2), &site.path("second"), |_, _| ()))
-        .unwrap();
+    block_on(site.host_client.group::<Sum>(ONE).back_up(
+        NodeId(2),
+        &site.path("second"),
+        |_, _| (),
+    ))
+    .unwrap();
     restore(TWO, "second").unwrap();
     assert_eq!(site.add(TWO, 1), 7);
-    block_on(site.client.destroy(TWO)).unwrap();
+    block_on(site.host_client.destroy(TWO)).unwrap();
     let folders = fs::read_dir(site.path("2/groups")).unwrap().map(|it| it.unwrap().file_name());
     assert_eq!(Vec::from_iter(folders), ["1"]);
 }
 
 #[test]
 fn bad_requests_get_definite_errors() {
-    let mut site = Site::stopped(2);
-    (1..=2).for_each(|id| site.start(id, |it| it.groups_max(1)));
-    let client = site.client.clone();
+    let mut site = stopped(2);
+    (1..=2).for_each(|id| site.start_host(id, |it| it.groups_max(1)));
+    let client = site.host_client.clone();
     site.create(ONE, &[1]).unwrap();
     assert_fails(site.create(TWO, &[1]), "limit of 1 groups");
     assert_fails(site.create(ONE, &[1, 2]), "created on other hosts");
@@ -402,42 +369,47 @@ fn bad_requests_get_definite_errors() {
     assert_fails(site.create(TWO, &[]), "at least one host");
     assert_fails(site.create(TWO, &[2, 2]), "at most one replica");
     assert_fails(site.create(TWO, &[9]), "host 9 is not in the list");
-    assert_fails(block_on(client.create::<Sum<1>>(ONE, &ids(&[1]))), "apples");
-    assert_fails(block_on(client.create::<Sum<2>>(TWO, &ids(&[2]))), "does not have the machine");
-    assert_fails(block_on(client.create::<Counter>(TWO, &ids(&[2]))), "needs a name");
+    assert_fails(block_on(client.create::<Sum<1>>(ONE, &node_ids(&[1]))), "apples");
+    assert_fails(
+        block_on(client.create::<Sum<2>>(TWO, &node_ids(&[2]))),
+        "does not have the machine",
+    );
+    assert_fails(block_on(client.create::<Counter>(TWO, &node_ids(&[2]))), "needs a name");
     assert_fails(site.hosts[&1].group::<Sum<1>>(ONE), "runs the machine");
     assert_fails(block_on(client.group::<Sum<1>>(ONE).propose(&1)), "apples");
     assert_fails(block_on(client.group::<Counter>(ONE).propose(&1)), "needs a name");
-    assert_fails(block_on(connect::<Sum>(&site.list).propose(&1)), "connect_hosts");
-    assert_eq!(block_on(client.place(TWO, &ids(&[2]))), Err(GroupError::Unknown(TWO)));
+    assert_fails(
+        block_on(connect_options(site.list()).connect::<Sum>().propose(&1)),
+        "connect_hosts",
+    );
+    assert_eq!(block_on(client.place(TWO, &node_ids(&[2]))), Err(GroupError::Unknown(TWO)));
     let refusal = |group| block_on(client.group::<Sum>(group).query(&())).unwrap_err().to_string();
     assert_eq!(refusal(TWO), GroupError::Unknown(TWO).to_string());
 
     block_on(client.destroy(ONE)).unwrap();
-    site.stop(1);
-    site.start(1, |it| it);
+    site.restart(1);
     assert_eq!(site.create(ONE, &[1]), Err(GroupError::Destroyed(ONE)));
     assert_eq!(refusal(ONE), GroupError::Destroyed(ONE).to_string());
 }
 
 #[test]
 fn host_and_single_node_refuse_each_other() {
-    let mut site = Site::stopped(2);
-    site.start(1, |it| it);
-    let options = raft_rsm::ServeOptions::new(&site.list, NodeId(2), site.path(2), Begin::Anew);
+    let mut site = stopped(2);
+    site.start(1);
+    let options = site.begin_options(2, Begin::Anew);
     let node =
         block_on(options.storage(|it| it.cluster = Some(CLUSTER)).serve(Sum::<0>(0))).unwrap();
     eventually("a refusal", || node.metrics().transport.filter(|it| it.refused_dials > 0));
     assert_fails(site.create(ONE, &[2]), "is a single node");
     block_on(node.shutdown());
-    assert_fails(block_on(site.options(2, &site.list).serve()), "belongs to a single node");
+    assert_fails(block_on(site.host_options(2).serve()), "belongs to a single node");
 }
 
 #[test]
 fn host_refuses_a_directory_that_is_not_its_own() {
-    let mut site = Site::new(2);
+    let mut site = started(2);
     site.create(ONE, &[1]).unwrap();
-    let list = site.list.clone();
+    let list = site.list().clone();
     let own = site.path(1);
     let missing = site.path("missing");
     let start =
@@ -456,26 +428,24 @@ fn host_refuses_a_directory_that_is_not_its_own() {
 
 #[test]
 fn copy_of_a_directory_starts_only_without_its_original() {
-    let mut site = Site::new(1);
+    let mut site = started(1);
     site.create(ONE, &[1]).unwrap();
     site.add(ONE, 5);
     site.stop(1);
-    site.copy(1);
-    site.start(1, |it| it);
-    let elsewhere = free_members(1).parse().unwrap();
-    let copy = HostOptions::new(CLUSTER, &elsewhere, NodeId(1), site.path("copy"))
-        .machine(|_| Sum::<0>(0));
-    assert_fails(block_on(copy.clone().serve()), "is a copy");
+    copy_first_host(&site);
+    site.start(1);
+    let mut copy = stopped(1);
+    fs::rename(site.path("copy"), copy.path(1)).unwrap();
+    assert_fails(copy.try_start(1), "is a copy");
 
     site.stop(1);
-    site.start(1, |_| copy);
-    site.client = connect_options(&elsewhere).connect_hosts();
-    assert_eq!(site.add(ONE, 1), 6);
+    copy.start(1);
+    assert_eq!(copy.add(ONE, 1), 6);
 }
 
 #[test]
 fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     let groups = (0..12).map(GroupId);
     groups.clone().for_each(|group| site.create(group, &[1, 2, 3]).unwrap());
     groups.clone().for_each(|group| assert_eq!(site.add(group, 1), 1));
@@ -488,7 +458,7 @@ fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
     site.stop(1);
     eventually("sleep without host 1", || all_sleep(&site));
     groups.clone().for_each(|group| assert_eq!(site.add(group, 1), 2));
-    site.start(1, |it| it);
+    site.start(1);
     for group in groups {
         let replica = site.hosts[&1].group::<Sum>(group).unwrap();
         let last = site.hosts[&2].group::<Sum>(group).unwrap().status().commit;
@@ -500,7 +470,7 @@ fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
 
 #[test]
 fn removed_log_stops_all_replicas_even_in_their_sleep() {
-    let site = Site::new(3);
+    let site = started(3);
     (0..6).for_each(|group| site.create(GroupId(group), &[1, 2, 3]).unwrap());
     eventually("sleep", || (site.hosts[&1].status().asleep == 6).then_some(()));
     fs::remove_dir_all(site.path("1/shared/log")).unwrap();
@@ -517,16 +487,16 @@ fn removed_log_stops_all_replicas_even_in_their_sleep() {
 
 #[test]
 fn host_with_a_long_election_timeout_runs_groups() {
-    let mut site = Site::stopped(1);
+    let mut site = stopped(1);
     let long = Duration::from_secs(60);
-    site.start(1, |host| host.options(move |_, options| options.core.election_timeout = long));
+    site.start_host(1, |host| host.options(move |_, options| options.core.election_timeout = long));
     site.create(ONE, &[1]).unwrap();
     assert_eq!(site.add(ONE, 3), 3);
 }
 
 #[test]
 fn leader_on_a_host_reports_a_stopped_host() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     site.create(ONE, &[1, 2, 3]).unwrap();
     site.add(ONE, 1);
     let wait_for_silent = |site: &Site, expected: &[u64]| {
@@ -535,7 +505,7 @@ fn leader_on_a_host_reports_a_stopped_host() {
             let leader = replicas.find(|raft| raft.leadership().is_some())?;
             let followers = block_on(leader.followers());
             let has_answered = followers.iter().all(|it| it.is_silent || it.since_answer.is_some());
-            (has_answered && leader.status().silent == ids(expected)).then_some(())
+            (has_answered && leader.status().silent == node_ids(expected)).then_some(())
         });
     };
     wait_for_silent(&site, &[]);
@@ -543,9 +513,9 @@ fn leader_on_a_host_reports_a_stopped_host() {
     // Unlike `followers`, the status does not make the leader look at its clock.
     eventually("the event", || {
         let mut replicas = site.hosts.values().filter_map(|host| host.group::<Sum>(ONE).ok());
-        replicas.find(|raft| raft.status().silent == ids(&[3]))
+        replicas.find(|raft| raft.status().silent == node_ids(&[3]))
     });
     wait_for_silent(&site, &[3]);
-    site.start(3, |it| it);
+    site.start(3);
     wait_for_silent(&site, &[]);
 }

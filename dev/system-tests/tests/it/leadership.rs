@@ -10,8 +10,8 @@ use futures::stream::StreamExt;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery};
-use raft_rsm::{Begin, Cluster, ConfirmError, NodeId, block_on, serve};
-use test_cluster::Counter;
+use raft_rsm::{Begin, Cluster, ConfirmError, NodeId, ServeOptions, block_on};
+use test_cluster::{Counter, patient};
 use test_support::free_members;
 
 fn alone() -> Cluster {
@@ -20,7 +20,8 @@ fn alone() -> Cluster {
 
 /// Runs a sole voter until its work has started, and returns the fencing number.
 fn lead(dir: &Path, begin: Begin) -> u64 {
-    let raft = block_on(serve(&alone(), NodeId(1), dir, begin, Counter::default())).unwrap();
+    let options = patient(ServeOptions::new(&alone(), NodeId(1), dir, begin));
+    let raft = block_on(options.serve(Counter::default())).unwrap();
     let (sender, mut started) = unbounded();
     let work = raft.while_leading(|leadership| {
         sender.unbounded_send(leadership).unwrap();

@@ -16,7 +16,7 @@ use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Recovery, Restore};
 use raft_rsm::{Cluster, NodeId, block_on};
 
-use crate::embedding::site::Site;
+use crate::embedding::sum::Site;
 
 fn empty(dir: &Path) {
     fs::remove_dir_all(dir).unwrap();
@@ -30,24 +30,6 @@ fn restore(backup: &Path, dir: &Path, members: &Cluster) {
     block_on(block_on(opened).unwrap().begin_cluster_as(NodeId(1), members)).unwrap();
 }
 
-impl Site {
-    fn rename(&self, from: &str, to: &str) {
-        fs::rename(self.path(from), self.path(to)).unwrap();
-    }
-
-    /// Stops a node whose log cannot rebuild its database. The log is compacted only after a snapshot, so
-    /// a second snapshot shows that the first compaction is complete.
-    fn stop_compacted(&mut self, id: u64) {
-        (0..2).for_each(|_| self.compact());
-        self.stop(id);
-    }
-
-    /// Starts a node, checks that it is a voter with all data, and stops it again.
-    #[track_caller]
-    fn returns(&mut self, id: u64) {
-        self.start(id);
-        self.add_at(id);
-        self.wait_for_vote_of(id);
-        self.stop(id);
-    }
+fn rename(site: &Site, from: &str, to: &str) {
+    fs::rename(site.path(from), site.path(to)).unwrap();
 }

@@ -6,7 +6,6 @@ mod library_version;
 mod panics;
 mod second_founding;
 mod second_wipe;
-mod site;
 mod stops;
 mod types;
 mod values;

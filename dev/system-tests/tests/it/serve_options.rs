@@ -11,10 +11,10 @@ use raft_rsm::runtime::{Runtime, ThreadRuntime};
 use raft_rsm::storage::FileStorageOptions;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::{
-    Admission, Begin, Cluster, ClusterId, ConnectOptions, Context, Identity, Incarnation, NodeId,
-    ProposeError, Raft, ServeError, ServeOptions, SnapshotView, StartError, StateMachine, block_on,
+    Admission, Begin, Cluster, ClusterId, Context, Identity, Incarnation, NodeId, ProposeError,
+    Raft, ServeError, ServeOptions, SnapshotView, StartError, StateMachine, block_on,
 };
-use test_cluster::{Command, Counter};
+use test_cluster::{Command, Counter, connect_options, patient};
 
 use crate::fakes::Identifying;
 
@@ -45,8 +45,8 @@ fn served_replica_uses_changed_options() {
 
     // `election_timeout` also raises `write_stall_max`. Otherwise the node would refuse to start
     // with such a long election timeout.
-    let patient = options(Begin::Again).election_timeout(Duration::from_secs(60));
-    let raft = serve(patient.options(|options| options.requests_pending_max = 0)).expect("served");
+    let slow = options(Begin::Again).election_timeout(Duration::from_secs(60));
+    let raft = serve(slow.options(|options| options.requests_pending_max = 0)).expect("served");
     assert_eq!(block_on(raft.propose(Command::Inc)), Err(ProposeError::Busy));
     block_on(raft.shutdown());
 }
@@ -155,10 +155,9 @@ fn blocked_admission_stops_neither_node_nor_other_clients() {
     let cluster = alone();
     let dir = tempfile::tempdir().expect("a directory");
     let barrier = Arc::new(Barrier::new(2));
-    let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
+    let options = patient(ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew));
     let raft = block_on(options.serve(BlockingAdmission(Arc::clone(&barrier)))).expect("served");
-    let patience = Duration::from_secs(30);
-    let clients = ConnectOptions::new(&cluster).deadline(patience).call_timeout(patience);
+    let clients = connect_options(&cluster);
     let propose = move |blocks| block_on(clients.connect::<BlockingAdmission>().propose(&blocks));
     assert_eq!(propose(false), Ok(()));
     let propose_elsewhere = propose.clone();
@@ -213,13 +212,13 @@ fn replica_served_on_tokio_survives_a_restart() {
     let tokio = tokio::runtime::Runtime::new().expect("a runtime");
     for (n, begin) in (1..).zip([Begin::Anew, Begin::Again]) {
         let raft = tokio.block_on(async {
-            ServeOptions::new(&cluster, NodeId(1), dir.path(), begin)
+            patient(ServeOptions::new(&cluster, NodeId(1), dir.path(), begin))
                 .tokio(tokio::runtime::Handle::current())
                 .serve(Counter::default())
                 .await
         });
         let raft = raft.expect("served");
-        let client = raft_rsm::connect::<Counter>(&cluster);
+        let client = connect_options(&cluster).connect::<Counter>();
         assert_eq!(tokio.block_on(client.propose(&Command::Inc)), Ok(n));
         tokio.block_on(raft.shutdown());
     }

@@ -11,8 +11,10 @@ use raft_rsm::raft_core::{Configuration, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Inspection, Recovery, StorageError};
-use raft_rsm::{Begin, Cluster, ClusterId, Context, Raft, SnapshotView, StateMachine};
-use test_cluster::InlineRuntime;
+use raft_rsm::{
+    Begin, Cluster, ClusterId, Context, Raft, ServeOptions, SnapshotView, StateMachine,
+};
+use test_cluster::{InlineRuntime, patient};
 
 use crate::fakes::Hooked;
 
@@ -77,17 +79,11 @@ fn alone(id: u64) -> Cluster {
 }
 
 fn start(dir: &Path, id: u64, begin: Begin, machine: Tokens) -> Raft<Tokens> {
-    block_on(raft_rsm::serve(&alone(id), NodeId(id), dir.to_owned(), begin, machine)).unwrap()
+    block_on(patient(ServeOptions::new(&alone(id), NodeId(id), dir, begin)).serve(machine)).unwrap()
 }
 
 fn token(node: &Raft<Tokens>) -> u64 {
-    loop {
-        match block_on(node.propose(())) {
-            Ok(token) => return token,
-            Err(_) if node.status().running => std::thread::sleep(Duration::from_millis(5)),
-            Err(error) => panic!("{error}"),
-        }
-    }
+    block_on(node.forwarding().propose(())).unwrap()
 }
 
 /// Runs the node for two commands, with a snapshot between them if `snapshots`. Returns the last token.

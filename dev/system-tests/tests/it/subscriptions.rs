@@ -13,10 +13,10 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::TestCluster;
 use raft_rsm::transport::{CallError, Connector};
 use raft_rsm::{
-    Client, ClientOptions, Context, LogIndex, NodeId, SnapshotView, StateMachine, Subscription,
-    SubscriptionError,
+    Client, Context, LogIndex, NodeId, SnapshotView, StateMachine, Subscription, SubscriptionError,
 };
 use serde::{Deserialize, Serialize};
+use test_cluster::patient_client;
 
 /// Numbers by key, each with the index of its latest write.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -102,8 +102,7 @@ fn observed(cluster: &Cluster, is_released: bool) -> (Client<Table>, Arc<Observe
     let calls = AtomicU64::new(0);
     let connector = Arc::new(Observed { inner, is_released: is_released.into(), calls });
     let runtime = Arc::new(ThreadRuntime::new());
-    let options = ClientOptions::default();
-    (Client::new(connector.clone(), runtime, options), connector)
+    (Client::new(connector.clone(), runtime, patient_client()), connector)
 }
 
 /// Returns a subscription on the node 1, one on a client, and one on a client of a released node.

@@ -10,11 +10,11 @@ use raft_rsm::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
-use test_cluster::assert_fails;
+use test_cluster::{assert_fails, patient};
 use test_support::eventually;
 
 use crate::embedding::pipes::Pipes;
-use crate::embedding::site::{Site, Sum, members, on_pipes};
+use crate::embedding::sum::{Sum, Sums, members, on_pipes, sums};
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum Quirk {
@@ -69,7 +69,7 @@ fn machine(quirk: impl Into<Option<Quirk>>) -> Count {
 /// Returns a backup with two commands. The first one is in the log twice.
 fn backup(has_snapshot: bool) -> (Inspection, TempDir) {
     let data = tempfile::tempdir().unwrap();
-    let options = ServeOptions::auto(&members(1), NodeId(1), data.path());
+    let options = patient(ServeOptions::auto(&members(1), NodeId(1), data.path()));
     let raft = block_on(on_pipes(&Pipes::default())(1, options).serve(machine(None))).unwrap();
     let propose = |name: &[u8]| {
         eventually("a command", || block_on(raft.forwarding().propose_once(name, 7)).ok());
@@ -119,7 +119,7 @@ fn trial_fails_on_a_key_that_it_has_skipped() {
         cents: u32,
     }
     let data = tempfile::tempdir().unwrap();
-    let options = ServeOptions::auto(&members(1), NodeId(1), data.path());
+    let options = patient(ServeOptions::auto(&members(1), NodeId(1), data.path()));
     let first = Count::<SelfDescribing<Sale>>::default;
     let raft = block_on(on_pipes(&Pipes::default())(1, options).serve(first())).unwrap();
     let sale = || SelfDescribing::new(Sale { cents: 5, buyer: Some("Ada".into()) });
@@ -139,7 +139,7 @@ fn trial_refuses_a_damaged_backup() {
 
 #[test]
 fn trial_refuses_databases() {
-    let mut site = Site::new(1, on_pipes(&Pipes::default()));
+    let mut site = sums(1, on_pipes(&Pipes::default()));
     site.compact();
     site.stop(1);
     let found = Inspection::of(&site.path(1)).unwrap();

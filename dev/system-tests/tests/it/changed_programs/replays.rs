@@ -4,71 +4,74 @@ use std::fs;
 
 use raft_rsm::storage::Inspection;
 use raft_rsm::{StopReason, block_on};
-use test_cluster::assert_fails;
+use test_cluster::{Kind, assert_fails};
 use test_support::eventually;
 
 use super::ledger::Program::{self, First, Panicking, Reworded, Stricter, Unordered};
 use super::ledger::{LARGE, Ledger, Phase, moved};
-use super::site::{ALL, Kind, OTHER_RESPONSES, Site};
+use super::steps::{
+    ALL, OFTEN, OTHER_RESPONSES, Site, Steps, ledgers, ledgers_with_databases, options,
+};
 
 const MOVED: &str = "`Phase::Sold` would be read as `Paying`";
 
-impl Site {
-    /// The log has fewer than ten entries, and the nodes have confirmed their responses.
-    fn confirmed(kind: Kind, check_entries: u64) -> Site {
-        let mut site = Site::new(kind, &ALL, First, check_entries);
-        site.add(LARGE);
-        site.wait_for_protection(&ALL, Stricter);
-        site
-    }
+/// The log has fewer than ten entries, and the nodes have confirmed their responses.
+fn confirmed(check_entries: u64) -> Site {
+    confirm(ledgers(Kind::Files, &ALL, First, check_entries))
+}
 
-    /// Checks that these nodes refuse `program`. Returns the value that would accept it.
-    #[track_caller]
-    fn refuse(&mut self, ids: &[u64], program: Program) -> Option<u64> {
-        self.restart(ids, program);
-        let mut value = None;
-        for id in ids {
-            assert_eq!(self.stale_sum(*id), None);
-            let reason = self.stopped(*id).to_string();
-            assert!(reason.contains(OTHER_RESPONSES), "{reason}");
-            let (_, rest) = reason.split_once("RAFT_ACCEPT_CHANGE=").unwrap();
-            value = rest.split(' ').next().unwrap().parse().ok();
-        }
-        value
+fn confirm(site: Site) -> Site {
+    site.add(LARGE);
+    site.wait_for_protection(&ALL, Stricter);
+    site
+}
+
+/// Checks that these nodes refuse `program`. Returns the value that would accept it.
+#[track_caller]
+fn refuse(site: &mut Site, ids: &[u64], program: Program) -> Option<u64> {
+    site.run(ids, program);
+    let mut value = None;
+    for id in ids {
+        assert_eq!(site.stale_sum(*id), None);
+        let reason = site.problem(*id);
+        assert!(reason.contains(OTHER_RESPONSES), "{reason}");
+        let (_, rest) = reason.split_once("RAFT_ACCEPT_CHANGE=").unwrap();
+        value = rest.split(' ').next().unwrap().parse().ok();
     }
+    value
 }
 
 #[test]
 fn changed_replay_is_refused_at_each_start_and_does_no_harm() {
-    let mut site = Site::confirmed(Kind::Files, 1024);
-    site.stop(&ALL);
+    let mut site = confirmed(1024);
+    site.stop_all();
     let baseline = fs::read(site.path("1/.baseline")).unwrap();
     for _ in 0..3 {
-        site.refuse(&ALL, Stricter);
+        refuse(&mut site, &ALL, Stricter);
     }
     assert_eq!(fs::read(site.path("1/.baseline")).unwrap(), baseline);
-    site.restart(&ALL, First);
+    site.run(&ALL, First);
     site.all_show(LARGE + 1);
     site.wait_for(&ALL, |status| status.snapshot.is_none() && status.replay_differs_at.is_none());
 }
 
 #[test]
 fn refused_replay_leaves_no_wrong_database() {
-    let mut site = Site::confirmed(Kind::Database, 1024);
-    site.stop(&[3]);
+    let mut site = confirm(ledgers_with_databases(1024));
+    site.stop(3);
     fs::remove_dir_all(site.path("3/state")).unwrap();
-    site.refuse(&[3], Stricter);
-    site.restart(&[3], First);
+    refuse(&mut site, &[3], Stricter);
+    site.run(&[3], First);
     site.all_show(LARGE + 1);
 }
 
 #[test]
 fn changed_replay_of_a_single_node_is_a_warning() {
-    let mut site = Site::new(Kind::Files, &[1], First, 1024);
+    let mut site = ledgers(Kind::Files, &[1], First, 1024);
     site.add(LARGE);
-    site.stop(&[1]);
+    site.stop(1);
     site.trial(1, Stricter).unwrap();
-    site.restart(&[1], Stricter);
+    site.run(&[1], Stricter);
     site.wait_for(&[1], |status| status.replay_differs_at.is_some());
     site.add(1);
     site.all_show(2);
@@ -77,26 +80,26 @@ fn changed_replay_of_a_single_node_is_a_warning() {
 #[test]
 fn first_stale_answer_after_a_restart_has_the_last_command() {
     for ids in [&[1], &ALL[..]] {
-        let mut site = Site::new(Kind::Files, ids, First, 1024);
+        let mut site = ledgers(Kind::Files, ids, First, 1024);
         site.add(LARGE);
         site.all_show(LARGE + 1);
         site.wait_for(ids, |status| {
             status.applied == status.last.index && status.durable == status.applied
         });
-        site.stop(ids);
-        site.restart(&[1], First);
+        site.stop_all();
+        site.run(&[1], First);
         assert_eq!(site.stale_sum(1), Some(LARGE + 1));
     }
 }
 
 #[test]
 fn program_with_unordered_responses_starts_again() {
-    let mut site = Site::new(Kind::Files, &ALL, Unordered, 4);
+    let mut site = ledgers(Kind::Files, &ALL, Unordered, OFTEN);
     site.add(LARGE);
     for (count, ids) in (2..).zip([&ALL[..], &[2]]) {
         site.compare();
         site.wait_for(&ALL, |status| status.diverged.is_some());
-        site.restart(ids, Unordered);
+        site.run(ids, Unordered);
         site.add(1);
         site.all_show(LARGE + count);
     }
@@ -104,50 +107,51 @@ fn program_with_unordered_responses_starts_again() {
 
 #[test]
 fn corrected_program_gets_past_a_panic() {
-    let mut site = Site::new(Kind::Files, &ALL, First, 4);
-    site.stop(&[3]);
+    let mut site = ledgers(Kind::Files, &ALL, First, OFTEN);
+    site.stop(3);
     site.add(LARGE);
-    site.restart(&[3], Panicking);
-    assert!(site.stopped(3).to_string().contains("a planned panic"));
-    site.restart(&[3], First);
+    site.run(&[3], Panicking);
+    assert!(site.problem(3).contains("a planned panic"));
+    site.run(&[3], First);
     site.all_show(LARGE + 1);
 }
 
 #[test]
 fn disabled_check_refuses_no_replay() {
-    let mut site = Site::confirmed(Kind::Files, 1024);
-    site.check_entries = 0;
-    site.restart(&ALL, Stricter);
+    let mut site = confirmed(1024);
+    site.set_options(options(0, None));
+    site.run(&ALL, Stricter);
     site.add(1);
     site.all_show(2);
 }
 
 #[test]
 fn missing_foreign_or_damaged_baseline_skips_one_check() {
-    let mut site = Site::confirmed(Kind::Files, 1024);
-    site.stop(&ALL);
+    let mut site = confirmed(1024);
+    site.stop_all();
     fs::rename(site.path("1/.baseline"), site.path("2/.baseline")).unwrap();
     fs::write(site.path("3/.baseline"), "damaged").unwrap();
-    site.restart(&ALL, Reworded);
+    site.run(&ALL, Reworded);
     site.all_show(LARGE + 1);
     site.wait_for_protection(&ALL, First);
 }
 
-/// Each step restarts some nodes. Node 3 has a snapshot if it is not among the nodes that `refuse` the next change.
-fn accepts_one_change(steps: &[&[u64]], refuse: &[u64]) {
-    let mut site = Site::confirmed(Kind::Files, 4);
-    if !refuse.contains(&3) {
+/// Each step restarts some nodes. Node 3 has a snapshot if it is not among the nodes that are `refusing` the next change.
+fn accepts_one_change(steps: &[&[u64]], refusing: &[u64]) {
+    let mut site = confirmed(OFTEN);
+    if !refusing.contains(&3) {
         block_on(site.nodes[&3].snapshot()).unwrap();
     }
-    site.accept_change = site.refuse(&[1], Reworded);
+    let value = refuse(&mut site, &[1], Reworded);
+    site.set_options(options(OFTEN, value));
     for (count, ids) in (2..).zip(steps) {
-        site.restart(ids, Reworded);
+        site.run(ids, Reworded);
         site.add(LARGE);
         site.compare();
         site.all_show(count * LARGE + 1);
     }
-    site.wait_for_protection(refuse, First);
-    assert_ne!(site.refuse(refuse, Stricter), site.accept_change);
+    site.wait_for_protection(refusing, First);
+    assert_ne!(refuse(&mut site, refusing, Stricter), value);
 }
 
 #[test]
@@ -162,22 +166,22 @@ fn value_accepts_one_change_at_once_on_different_snapshots() {
 
 #[test]
 fn moved_variant_in_the_log_is_refused() {
-    let mut site = Site::new(Kind::Files, &[1], First, 0);
-    site.stop(&[1]);
+    let mut site = ledgers(Kind::Files, &[1], First, 0);
+    site.stop(1);
     let changed = || Ledger::<moved::Phase>::new(First, Phase::Sold, false);
     assert_fails(Inspection::of(&site.path(1)).unwrap().try_restore(changed()), MOVED);
     for _ in 0..2 {
         assert_fails(block_on(site.serve_options(1).serve(changed())), MOVED);
     }
-    site.restart(&[1], First);
+    site.run(&[1], First);
     site.all_show(1);
 }
 
 #[test]
 fn moved_variant_in_the_snapshot_is_refused() {
-    let mut site = Site::new(Kind::Files, &[1], First, 0);
+    let mut site = ledgers(Kind::Files, &[1], First, 0);
     block_on(site.nodes[&1].snapshot()).unwrap();
-    site.stop(&[1]);
+    site.stop(1);
     let changed = || Ledger::<Phase, _>::new(First, moved::Phase::Sold, false);
     assert_fails(Inspection::of(&site.path(1)).unwrap().try_restore(changed()), MOVED);
     for _ in 0..2 {
@@ -190,6 +194,6 @@ fn moved_variant_in_the_snapshot_is_refused() {
         );
         block_on(node.shutdown());
     }
-    site.restart(&[1], First);
+    site.run(&[1], First);
     site.all_show(1);
 }

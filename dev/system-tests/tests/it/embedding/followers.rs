@@ -2,19 +2,18 @@
 
 use futures::StreamExt;
 use raft_rsm::{MembershipChange, NodeId, Raft, Status, block_on};
+use test_cluster::Elections;
 use test_support::eventually;
 
 use super::pipes::Pipes;
-use super::site::{Site, Sum, on_pipes};
+use super::sum::{Site, Sum, Sums, address, members, on_pipes, stopped};
 use crate::logs::{has_line, record_logs};
 
-/// Returns a site whose node 1 leads again after any election.
+/// Returns a site whose node 1 always leads.
 fn led_by_one() -> Site {
-    let plug_in = on_pipes(&Pipes::default());
-    let site = Site::new(3, move |id, options| {
-        plug_in(id, options).options(|options| options.priority = u32::from(id == 1))
-    });
-    eventually("the leadership of node 1", || site.nodes[&1].leadership());
+    let mut site = stopped(members(3), on_pipes(&Pipes::default()));
+    site.set_elections(Elections::OnlyBy(1)).found(&[1, 2, 3]);
+    site.add_at(1);
     site
 }
 
@@ -64,8 +63,8 @@ fn log_lines_of_a_node_are_in_its_span() {
     // No other test has a node with this id.
     const ID: u64 = 27_182;
     record_logs();
-    let cluster = raft_rsm::Cluster::new([(NodeId(ID), super::site::address(ID))]).unwrap();
-    let mut site = Site::stopped(cluster, on_pipes(&Pipes::default()));
+    let cluster = raft_rsm::Cluster::new([(NodeId(ID), address(ID))]).unwrap();
+    let mut site = stopped(cluster, on_pipes(&Pipes::default()));
     site.start(ID);
     site.add_at(ID);
     for message in ["starting", "role=Leader", "takes part in the cluster"] {

@@ -21,7 +21,7 @@ use raft_rsm::transport::{
 use raft_rsm::wire::encode_packet;
 use raft_rsm::{ClusterId, Identity, NodeId, Runtime, Transport};
 
-use super::site::address;
+use super::sum::address;
 
 const PACKET_BYTES_MAX: usize = 1 << 20;
 const FOREVER: Duration = Duration::from_secs(3600);

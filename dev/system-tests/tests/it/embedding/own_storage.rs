@@ -13,10 +13,10 @@ use raft_rsm::{Begin, Identity, NodeId, Runtime, ServeOptions, Storage, block_on
 use test_cluster::assert_fails;
 
 use super::pipes::Pipes;
-use super::plug_ins::{client_on, keeps_its_features};
-use super::site::{Site, members, on_pipes};
+use super::plug_ins::keeps_its_features;
+use super::sum::{Site, Sums, client_on, members, on_pipes, stopped, sums};
 
-fn on_redb(pipes: &Pipes) -> impl Fn(u64, ServeOptions) -> ServeOptions + use<> {
+pub(crate) fn on_redb(pipes: &Pipes) -> impl Fn(u64, ServeOptions) -> ServeOptions + use<> {
     let plug_in = on_pipes(pipes);
     move |id, options| plug_in(id, options).own_storage(RedbStorage::factory())
 }
@@ -24,33 +24,35 @@ fn on_redb(pipes: &Pipes) -> impl Fn(u64, ServeOptions) -> ServeOptions + use<> 
 #[test]
 fn own_storage_keeps_the_automatic_start_repairs_and_backups() {
     let pipes = Pipes::default();
-    keeps_its_features(Site::new(3, on_redb(&pipes)), &client_on(&pipes));
+    let site = sums(3, on_redb(&pipes));
+    let client = client_on(&site, &pipes);
+    keeps_its_features(site, &client);
 }
 
 #[test]
 fn node_changes_from_files_to_own_storage_but_not_back() {
     let pipes = Pipes::default();
-    let mut site = Site::new(1, on_pipes(&pipes));
+    let mut site = sums(1, on_pipes(&pipes));
     site.compact();
     site.add_at(1);
     let incarnation = site.nodes[&1].status().incarnation;
     site.stop(1);
-    site.plug_in = Box::new(on_redb(&pipes));
+    site.set_serve_options(on_redb(&pipes));
     site.start(1);
     site.add_at(1);
     assert_eq!(site.nodes[&1].status().incarnation, incarnation);
     assert!(!site.path("1/log").exists());
     site.stop(1);
-    site.plug_in = Box::new(on_pipes(&pipes));
+    site.set_serve_options(on_pipes(&pipes));
     assert_fails(site.try_start(1), "start it with `ServeOptions::own_storage`");
-    site.plug_in = Box::new(on_redb(&pipes));
+    site.set_serve_options(on_redb(&pipes));
     site.start(1);
     site.add_at(1);
 }
 
 #[test]
 fn node_refuses_to_start_without_its_storage() {
-    let mut site = Site::new(1, on_redb(&Pipes::default()));
+    let mut site = sums(1, on_redb(&Pipes::default()));
     site.stop(1);
     fs::rename(site.path("1/storage"), site.path("unmounted")).unwrap();
     assert_fails(site.try_start(1), "its storage has no data; check the path and the mount");
@@ -61,24 +63,21 @@ fn node_refuses_to_start_without_its_storage() {
 
 #[test]
 fn wrong_begin_names_the_right_one() {
-    let mut site = Site::stopped(members(1), on_redb(&Pipes::default()));
+    let mut site = stopped(members(1), on_redb(&Pipes::default()));
     fs::create_dir(site.path(1)).unwrap();
-    let start = |site: &mut Site, begin| {
-        site.serve(1, ServeOptions::new(&members(1), NodeId(1), site.path(1), begin))
-    };
-    assert_fails(start(&mut site, Begin::Again), "Begin::Anew");
-    start(&mut site, Begin::Anew).unwrap();
+    assert_fails(site.try_begin(1, Begin::Again), "Begin::Anew");
+    site.begin(1, Begin::Anew);
     site.add_at(1);
     site.stop(1);
-    assert_fails(start(&mut site, Begin::Anew), "Begin::Again");
-    assert_fails(start(&mut site, Begin::Join), "Begin::Again");
-    start(&mut site, Begin::Again).unwrap();
+    assert_fails(site.try_begin(1, Begin::Anew), "Begin::Again");
+    assert_fails(site.try_begin(1, Begin::Join), "Begin::Again");
+    site.begin(1, Begin::Again);
     site.add_at(1);
 }
 
 #[test]
 fn storage_of_a_bare_start_can_be_moved_into_the_directory() {
-    let mut site = Site::stopped(members(1), on_redb(&Pipes::default()));
+    let mut site = stopped(members(1), on_redb(&Pipes::default()));
     fs::create_dir_all(site.path("1/storage")).unwrap();
     let path = site.path("1/storage/raft.redb");
     let runtime = Arc::new(ThreadRuntime::new());
@@ -92,7 +91,7 @@ fn storage_of_a_bare_start_can_be_moved_into_the_directory() {
 
 #[test]
 fn start_removes_no_files_of_the_user() {
-    let mut site = Site::stopped(members(1), on_redb(&Pipes::default()));
+    let mut site = stopped(members(1), on_redb(&Pipes::default()));
     fs::create_dir_all(site.path("1/storage")).unwrap();
     fs::write(site.path("1/storage/other.redb"), "a log").unwrap();
     assert_fails(site.try_start(1), "other.redb");
@@ -108,11 +107,11 @@ fn start_removes_no_files_of_the_user() {
 #[test]
 fn import_removes_no_files_of_the_user() {
     let pipes = Pipes::default();
-    let mut site = Site::new(1, on_pipes(&pipes));
+    let mut site = sums(1, on_pipes(&pipes));
     site.stop(1);
     fs::create_dir(site.path("1/storage")).unwrap();
     fs::write(site.path("1/storage/photo"), "a photo").unwrap();
-    site.plug_in = Box::new(on_redb(&pipes));
+    site.set_serve_options(on_redb(&pipes));
     assert_fails(site.try_start(1), "delete the data of the storage");
     assert!(site.path("1/storage/photo").exists());
     fs::remove_file(site.path("1/storage/photo")).unwrap();
@@ -123,7 +122,7 @@ fn import_removes_no_files_of_the_user() {
 /// The file may have recorded that the log is incomplete.
 #[test]
 fn node_with_a_database_refuses_to_start_without_its_owner() {
-    let mut site = Site::new(1, on_redb(&Pipes::default()));
+    let mut site = sums(1, on_redb(&Pipes::default()));
     site.compact();
     site.stop(1);
     fs::rename(site.path("1/own-storage"), site.path("owner")).unwrap();
@@ -136,9 +135,9 @@ fn node_with_a_database_refuses_to_start_without_its_owner() {
 #[test]
 fn restore_accepts_an_empty_folder_of_the_storage_but_no_data() {
     let pipes = Pipes::default();
-    let mut site = Site::new(1, on_redb(&pipes));
+    let mut site = sums(1, on_redb(&pipes));
     let backup = site.path("backup");
-    block_on(client_on(&pipes).back_up(NodeId(1), &backup, |_, _| ())).unwrap();
+    block_on(client_on(&site, &pipes).back_up(NodeId(1), &backup, |_, _| ())).unwrap();
     site.stop(1);
     assert_fails(Inspection::back_up(&backup, &site.path(1)), "holds the data of a node");
     fs::create_dir_all(site.path("new/storage")).unwrap();
@@ -148,7 +147,7 @@ fn restore_accepts_an_empty_folder_of_the_storage_but_no_data() {
 #[cfg(unix)]
 #[test]
 fn folder_of_the_storage_may_be_a_link() {
-    let mut site = Site::stopped(members(1), on_redb(&Pipes::default()));
+    let mut site = stopped(members(1), on_redb(&Pipes::default()));
     ["1", "disk"].iter().for_each(|name| fs::create_dir(site.path(name)).unwrap());
     std::os::unix::fs::symlink(site.path("disk"), site.path("1/storage")).unwrap();
     site.start(1);
@@ -186,10 +185,11 @@ impl StorageFactory for Interrupted {
 fn start_with_interruption(site: &mut Site, pipes: &Pipes, id: u64) {
     let plug_in = on_pipes(pipes);
     let fails = Arc::new(AtomicBool::new(true));
-    site.plug_in =
-        Box::new(move |id, options| plug_in(id, options).own_storage(Interrupted(fails.clone())));
+    site.set_serve_options(move |id, options| {
+        plug_in(id, options).own_storage(Interrupted(fails.clone()))
+    });
     if site.try_start(id).is_ok() {
-        block_on(site.nodes.remove(&id).unwrap().stopped());
+        site.stop_reason(id);
     }
     site.start(id);
 }
@@ -197,7 +197,7 @@ fn start_with_interruption(site: &mut Site, pipes: &Pipes, id: u64) {
 #[test]
 fn interrupted_creation_is_repeated() {
     let pipes = Pipes::default();
-    let mut site = Site::stopped(members(1), on_redb(&pipes));
+    let mut site = stopped(members(1), on_redb(&pipes));
     start_with_interruption(&mut site, &pipes, 1);
     site.add_at(1);
 }
@@ -205,7 +205,7 @@ fn interrupted_creation_is_repeated() {
 #[test]
 fn interrupted_import_is_repeated() {
     let pipes = Pipes::default();
-    let mut site = Site::new(1, on_pipes(&pipes));
+    let mut site = sums(1, on_pipes(&pipes));
     site.stop(1);
     start_with_interruption(&mut site, &pipes, 1);
     site.add_at(1);
@@ -214,7 +214,7 @@ fn interrupted_import_is_repeated() {
 #[test]
 fn interrupted_repair_forgets_no_term() {
     let pipes = Pipes::default();
-    let mut site = Site::new(3, on_redb(&pipes));
+    let mut site = sums(3, on_redb(&pipes));
     site.compact();
     let term = site.nodes[&3].status().term;
     site.stop(3);

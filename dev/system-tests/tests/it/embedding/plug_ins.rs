@@ -7,20 +7,18 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorageOptions, Inspection, Recovery};
 use raft_rsm::transport::{Connector, TransportFactory};
-use raft_rsm::{
-    Begin, Client, ClientOptions, Cluster, ConnectOptions, NodeId, Options, Raft, ServeError,
-    ServeOptions, block_on,
-};
+use raft_rsm::{Begin, Client, Cluster, NodeId, Options, Raft, ServeError, ServeOptions, block_on};
+use test_cluster::patient_client;
 
 use super::hub::{Fault, Hub};
 use super::pipes::Pipes;
-use super::site::{SUM_FILE, Site, Sum, members, on_pipes};
+use super::sum::{SUM_FILE, Site, Sum, Sums, client_on, members, on_pipes, stopped, sums};
 
 /// Each step ends with a command that needs the node under test for its majority.
 pub(super) fn keeps_its_features(mut site: Site, client: &Client<Sum>) {
     let needs = |site: &mut Site, id: u64| {
         site.add_at(id);
-        site.wait_for_vote_of(id);
+        site.wait_for_voters(&[id]);
         site.stop(1);
         site.add_at(id);
         site.start(1);
@@ -29,8 +27,7 @@ pub(super) fn keeps_its_features(mut site: Site, client: &Client<Sum>) {
     };
     site.compact();
 
-    site.stop(2);
-    fs::remove_dir_all(site.path(2)).unwrap();
+    site.wipe(2);
     site.start(2);
     needs(&mut site, 2);
 
@@ -46,15 +43,12 @@ pub(super) fn keeps_its_features(mut site: Site, client: &Client<Sum>) {
 
     site.add_at(3);
     block_on(client.back_up(NodeId(3), &site.path("backup"), |_, _| ())).unwrap();
-    for id in 1..=3 {
-        site.stop(id);
-        fs::remove_dir_all(site.path(id)).unwrap();
-    }
+    (1..=3).for_each(|id| site.wipe(id));
     Inspection::back_up(&site.path("backup"), &site.path(1)).unwrap();
     let runtime = Arc::new(ThreadRuntime::new());
     let recovery = block_on(Recovery::open(site.path(1), Arc::new(StdFileSystem), runtime));
-    site.cluster = members(1);
-    block_on(recovery.unwrap().begin_cluster_as(NodeId(1), &site.cluster)).unwrap();
+    site.set_list(members(1));
+    block_on(recovery.unwrap().begin_cluster_as(NodeId(1), site.list())).unwrap();
     for _ in 0..2 {
         site.start(1);
         site.add_at(1);
@@ -62,29 +56,27 @@ pub(super) fn keeps_its_features(mut site: Site, client: &Client<Sum>) {
     }
 }
 
-pub(super) fn client_on(pipes: &Pipes) -> Client<Sum> {
-    ConnectOptions::new(members(3)).streams(pipes.dialler(None)).connect()
-}
-
 #[test]
 fn streams_keep_all_features() {
     let pipes = Pipes::default();
-    keeps_its_features(Site::new(3, on_pipes(&pipes)), &client_on(&pipes));
+    let site = sums(3, on_pipes(&pipes));
+    let client = client_on(&site, &pipes);
+    keeps_its_features(site, &client);
 }
 
 #[test]
 fn own_transport_keeps_the_automatic_start_repairs_and_backups() {
     let hub = Hub::new(Fault::None);
     let connector = TransportFactory::connector(&hub, None);
-    let client = Client::new(connector, Arc::new(ThreadRuntime::new()), ClientOptions::default());
-    keeps_its_features(Site::new(3, move |_, options| options.own_transport(hub.clone())), &client);
+    let client = Client::new(connector, Arc::new(ThreadRuntime::new()), patient_client());
+    keeps_its_features(sums(3, move |_, options| options.own_transport(hub.clone())), &client);
 }
 
 #[test]
 fn lost_database_is_rebuilt_after_begin_storage() {
     let hub = Hub::new(Fault::None);
     let plugged = hub.clone();
-    let mut site = Site::new(3, move |_, options| options.own_transport(plugged.clone()));
+    let mut site = sums(3, move |_, options| options.own_transport(plugged.clone()));
     site.compact();
     site.stop(3);
     fs::remove_dir_all(site.path("3/state")).unwrap();
@@ -94,7 +86,7 @@ fn lost_database_is_rebuilt_after_begin_storage() {
         let files = FileStorageOptions::new(site.path(3), None, id);
         let others: Arc<dyn Connector> = TransportFactory::connector(&hub, None);
         let fs = Arc::new(StdFileSystem);
-        let storage = Begin::Again.storage(&site.cluster, files, &*others, fs, runtime.clone());
+        let storage = Begin::Again.storage(site.list(), files, &*others, fs, runtime.clone());
         let storage = storage.await.unwrap();
         let transport = hub.listen(storage.identity()).await.unwrap();
         Raft::start(Options::new(id), Sum::default(), Arc::new(storage), transport, runtime).await
@@ -106,7 +98,7 @@ fn lost_database_is_rebuilt_after_begin_storage() {
 
 #[test]
 fn backup_of_a_stopped_node_has_the_subfolders_and_the_lock_file_of_its_database() {
-    let mut site = Site::new(1, on_pipes(&Pipes::default()));
+    let mut site = sums(1, on_pipes(&Pipes::default()));
     site.compact();
     site.stop(1);
     fs::write(site.path("1/state/lock"), "").unwrap();
@@ -120,9 +112,9 @@ fn backup_of_a_stopped_node_has_the_subfolders_and_the_lock_file_of_its_database
 #[test]
 fn join_without_a_cluster_id_needs_identify() {
     let plug_in = |_, options: ServeOptions| options.own_transport(Hub::new(Fault::LacksIdentify));
-    let mut site = Site::stopped(members(3), plug_in);
-    let options = ServeOptions::new(&site.cluster, NodeId(1), site.path(1), Begin::Join);
-    assert!(matches!(site.serve(1, options), Err(ServeError::Unsupported { feature: "join", .. })));
+    let mut site = stopped(members(3), plug_in);
+    let refused = site.try_begin(1, Begin::Join);
+    assert!(matches!(refused, Err(ServeError::Unsupported { feature: "join", .. })));
 }
 
 #[test]
@@ -143,7 +135,7 @@ fn settings_that_cannot_work_are_refused_by_name() {
         ("auto", |options| options.own_transport(Hub::new(Fault::LacksIdentify))),
     ];
     for (name, change) in cases {
-        let mut site = Site::stopped(members(3), move |_, options| change(options));
+        let mut site = stopped(members(3), move |_, options| change(options));
         let error = site.try_start(1).unwrap_err();
         assert!(
             matches!(error, ServeError::Unsupported { feature, .. } if feature == name),

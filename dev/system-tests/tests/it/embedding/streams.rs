@@ -3,25 +3,24 @@
 use std::time::Duration;
 
 use futures::{AsyncReadExt, AsyncWriteExt};
-use raft_rsm::{Access, Begin, Cluster, ConnectOptions, NodeId, Principal, ServeOptions, block_on};
+use raft_rsm::{Access, Begin, Cluster, NodeId, Principal, block_on};
 use test_cluster::assert_fails;
 
 use super::pipes::{HANGS, PANICS, Pipes};
-use super::site::{Site, Sum, address, members, on_pipes};
+use super::sum::{Sum, Sums, address, members, on_pipes, stopped, sums};
 use crate::logs::{has_line, record_logs};
 
 #[test]
 fn principal_limits_the_requests_of_a_stream() {
     let pipes = Pipes::default();
     let of_nodes = pipes.clone();
-    let mut site = Site::new(3, move |id, options| {
+    let site = sums(3, move |id, options| {
         options.streams(of_nodes.server(&address(id), Some(Principal::of_node(NodeId(id)))))
     });
     (1..=3).for_each(|id| site.add_at(id));
     let client = |access| {
         let streams = pipes.dialler(Some(Principal::new("a client", access)));
-        let options = ConnectOptions::new(&site.cluster).deadline(Duration::from_secs(60));
-        options.streams(streams).connect::<Sum>()
+        site.connect_options().streams(streams).connect::<Sum>()
     };
     assert_eq!(block_on(client(Access::Read).query(&())), Ok(4));
     assert_fails(block_on(client(Access::Read).propose_once(b"first", &1)), "role");
@@ -38,14 +37,11 @@ fn only_the_principal_of_a_node_takes_part_in_raft() {
     for impostor in impostors {
         let pipes = Pipes::default();
         let name = impostor.name.clone();
-        let mut site = Site::stopped(members(2), move |id, options| {
+        let mut site = stopped(members(2), move |id, options| {
             let principal = if id == 1 { Principal::of_node(NodeId(1)) } else { impostor.clone() };
             options.streams(pipes.server(&address(id), Some(principal)))
         });
-        for id in [1, 2] {
-            let options = ServeOptions::new(&site.cluster, NodeId(id), site.path(id), Begin::Anew);
-            site.serve(id, options).unwrap();
-        }
+        (1..=2).for_each(|id| site.begin(id, Begin::Anew));
         test_support::eventually("a refusal", || has_line(&["refused", &name]).then_some(()));
         assert_eq!(site.nodes[&1].status().leader, None);
     }
@@ -55,9 +51,9 @@ fn only_the_principal_of_a_node_takes_part_in_raft() {
 fn dial_that_hangs_or_panics_delays_no_other_peer() {
     let addresses = [address(1), address(2), address(3), HANGS.to_owned(), PANICS.to_owned()];
     let cluster = Cluster::new((1..).map(NodeId).zip(addresses)).unwrap();
-    let mut site = Site::stopped(cluster, on_pipes(&Pipes::default()));
+    let mut site = stopped(cluster, on_pipes(&Pipes::default()));
     for id in 1..=3 {
-        let options = ServeOptions::new(&site.cluster, NodeId(id), site.path(id), Begin::Anew);
+        let options = site.begin_options(id, Begin::Anew);
         // The test would fail before the hanging dial is given up.
         let options = options.limits(|limits| limits.handshake_timeout = Duration::from_secs(3600));
         site.serve(id, options).unwrap();
@@ -69,7 +65,7 @@ fn dial_that_hangs_or_panics_delays_no_other_peer() {
 fn stream_that_stalls_ends_or_carries_other_bytes_is_closed() {
     let pipes = Pipes::default();
     let plug_in = on_pipes(&pipes);
-    let mut site = Site::new(1, move |id, options| {
+    let site = sums(1, move |id, options| {
         plug_in(id, options).limits(|limits| limits.handshake_timeout = Duration::from_millis(100))
     });
     let inputs: [&[u8]; 4] = [b"", b"R", b"GET / HTTP/1.1\r\nHost: node\r\n\r\n", &[0xff; 4096]];
@@ -90,9 +86,7 @@ fn stream_that_stalls_ends_or_carries_other_bytes_is_closed() {
 #[test]
 fn streams_serve_one_node_at_a_time() {
     let streams = Pipes::default().dialler(None);
-    let mut site = Site::stopped(members(2), move |_, options| options.streams(streams.clone()));
-    let mut start =
-        |id| site.serve(id, ServeOptions::new(&members(2), NodeId(id), site.path(id), Begin::Anew));
-    start(1).unwrap();
-    assert_fails(start(2), "create one for each");
+    let mut site = stopped(members(2), move |_, options| options.streams(streams.clone()));
+    site.begin(1, Begin::Anew);
+    assert_fails(site.try_begin(2, Begin::Anew), "create one for each");
 }

@@ -7,53 +7,48 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use raft_rsm::host::{GroupError, GroupId, HostDirectory, HostOptions, ReplicaEvent};
+use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::Inspection;
 use raft_rsm::{Context, NodeId, SnapshotView, StateMachine, block_on};
+use test_cluster::{Ahead, CLUSTER, assert_fails, node_ids};
 use test_support::{eventually, free_address};
 
-use super::{CLUSTER, ONE, PANIC, Site, Sum, TWO, assert_fails, connect_options, ids};
+use super::{Groups, ONE, PANIC, Site, Sum, TWO, started, stopped};
 
-impl Site {
-    fn wait_until_ready(&self, id: u64) {
-        eventually("readiness", || self.hosts[&id].status().waits_for.is_none().then_some(()));
-    }
+/// Gives host 3 a new address in the list of the site.
+fn move_third_host(site: &mut Site) {
+    let list = site.list().to_string().replace(site.address(3), &free_address());
+    site.set_list(list.parse().unwrap());
 }
 
 #[test]
 fn host_that_is_replaced_at_a_new_address_heals_and_leads() {
-    let mut site = Site::stopped(3);
-    let start = |site: &mut Site, id| {
-        let priority = if id == 3 { 9 } else { 1 };
-        site.start(id, |it| it.options(move |_, options| options.priority = priority));
-    };
-    (1..=3).for_each(|id| start(&mut site, id));
+    let mut site = stopped(3);
+    site.set_options(|options| options.priority = if options.core.id == NodeId(3) { 9 } else { 1 });
+    (1..=3).for_each(|id| site.start(id));
     site.create(ONE, &[1, 2, 3]).unwrap();
     site.add(ONE, 5);
-    site.stop(3);
-    fs::remove_dir_all(site.path(3)).unwrap();
-    let [one, two] = [1, 2].map(|id| site.list.address(NodeId(id)).unwrap().to_owned());
-    let new = free_address().to_string();
-    site.list = format!("1={one},2={two},3={new}").parse().unwrap();
-    start(&mut site, 3);
+    site.wipe(3);
+    move_third_host(&mut site);
+    site.start(3);
     let status = || site.hosts[&1].groups().remove(0);
     eventually("the new leader", || status().leader.filter(|it| *it == NodeId(3)));
-    assert_eq!(status().configuration.member(NodeId(3)).unwrap().address, new);
+    assert_eq!(status().configuration.member(NodeId(3)).unwrap().address, site.address(3));
     let forwarding = site.hosts[&1].group::<Sum>(ONE).unwrap().forwarding();
     assert_eq!(eventually("an answer", || block_on(forwarding.propose_once(b"a", 1)).ok()), 6);
 }
 
 #[test]
 fn peers_refuse_a_replaced_host_that_returns() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     site.create(ONE, &[1, 2, 3]).unwrap();
     site.add(ONE, 5);
     site.stop(3);
     fs::rename(site.path(3), site.path("old")).unwrap();
-    let old =
-        HostOptions::new(CLUSTER, &site.list, NodeId(3), site.path("old")).machine(|_| Sum::<0>(0));
-    let [one, two] = [1, 2].map(|id| site.list.address(NodeId(id)).unwrap().to_owned());
-    site.list = format!("1={one},2={two},3={}", free_address()).parse().unwrap();
-    site.start(3, |it| it);
+    let old = HostOptions::new(CLUSTER, site.list(), NodeId(3), site.path("old"))
+        .machine(|_| Sum::<0>(0));
+    move_third_host(&mut site);
+    site.start(3);
     eventually("the new voter", || site.hosts[&3].groups().pop().filter(|it| it.is_voter));
     site.hosts.insert(4, block_on(old.serve()).unwrap());
     for peer in [1, 2] {
@@ -68,11 +63,11 @@ fn peers_refuse_a_replaced_host_that_returns() {
 
 #[test]
 fn host_repairs_a_lost_sector() {
-    let mut site = Site::new(3);
+    let mut site = started(3);
     for group in [ONE, TWO] {
         site.create(group, &[1, 2, 3]).unwrap();
         (0..30).for_each(|_| _ = site.add(group, 1));
-        site.wait_for(group, 1, 30);
+        site.wait_for_sum(group, 1, 30);
     }
     site.stop(1);
     let segment = fs::read_dir(site.path("1/shared/log")).unwrap().next().unwrap().unwrap().path();
@@ -82,17 +77,17 @@ fn host_repairs_a_lost_sector() {
     let stopped = HostDirectory::open(&site.path(1)).unwrap().unwrap();
     assert!(stopped.verify(ONE).unwrap().damage.is_some());
     drop(stopped);
-    site.start(1, |it| it);
-    site.wait_until_ready(1);
-    [ONE, TWO].into_iter().for_each(|group| site.wait_for(group, 1, 30));
+    site.start(1);
+    eventually("readiness", || site.hosts[&1].status().waits_for.is_none().then_some(()));
+    [ONE, TWO].into_iter().for_each(|group| site.wait_for_sum(group, 1, 30));
 }
 
 #[test]
 fn replica_that_has_panicked_is_backed_up_running_or_stopped() {
-    let mut site = Site::new(1);
+    let mut site = started(1);
     site.create(ONE, &[1]).unwrap();
     site.add(ONE, 5);
-    let group = site.client.group::<Sum>(ONE);
+    let group = site.host_client.group::<Sum>(ONE);
     block_on(group.propose(&PANIC)).unwrap_err();
     eventually("the stop", || site.hosts[&1].groups().remove(0).problem);
     let back_up = || block_on(group.back_up(NodeId(1), &site.path("first"), |_, _| ())).ok();
@@ -115,10 +110,10 @@ fn replica_that_has_panicked_is_backed_up_running_or_stopped() {
 
 #[test]
 fn locate_tells_why_a_group_is_missing() {
-    let mut site = Site::new(2);
+    let mut site = started(2);
     site.create(ONE, &[2]).unwrap();
-    let client = site.client.clone();
-    assert_eq!(block_on(client.locate(ONE)), Ok(ids(&[2])));
+    let client = site.host_client.clone();
+    assert_eq!(block_on(client.locate(ONE)), Ok(node_ids(&[2])));
     assert_eq!(block_on(client.locate(TWO)), Err(GroupError::Unknown(TWO)));
     block_on(client.destroy(TWO)).unwrap();
     site.stop(2);
@@ -158,17 +153,19 @@ impl StateMachine for Gated {
 
 #[test]
 fn hanging_group_leaves_a_share_of_its_connection() {
-    let mut site = Site::stopped(1);
+    let mut site = stopped(1);
     let gate = Arc::new(RwLock::new(()));
     let shared = Arc::clone(&gate);
-    site.start(1, |it| {
+    site.start_host(1, |it| {
         it.machine(move |_| Gated(Arc::clone(&shared)))
             .options(|_, options| options.request_timeout = Duration::from_secs(3600))
             .limits(|limits| limits.requests_inflight_max = 16)
     });
-    block_on(site.client.create::<Gated>(ONE, &ids(&[1]))).unwrap();
+    block_on(site.host_client.create::<Gated>(ONE, &node_ids(&[1]))).unwrap();
     site.create(TWO, &[1]).unwrap();
-    let client = connect_options(&site.list).deadline(Duration::from_secs(2)).connect_hosts();
+    let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
+    let brief = site.connect_options().deadline(Duration::from_millis(500)).runtime(clock);
+    let client = brief.connect_hosts();
     let hanging = client.group::<Gated>(ONE);
     eventually("a leader", || block_on(hanging.propose(&String::new())).ok());
     let _closed = gate.write();
@@ -235,28 +232,28 @@ fn with_engine(options: HostOptions, engine: &Engine) -> HostOptions {
 
 /// Lets a group leave host 1 after a save of its database, and return later.
 fn leave_and_return(site: &Site) {
-    block_on(site.client.create::<Outside>(ONE, &ids(&[1]))).unwrap();
-    let group = site.client.group::<Outside>(ONE);
+    block_on(site.host_client.create::<Outside>(ONE, &node_ids(&[1]))).unwrap();
+    let group = site.host_client.group::<Outside>(ONE);
     let session = group.session();
     assert_eq!(block_on(session.propose(&5)), Ok(5));
     block_on(site.hosts[&1].group::<Outside>(ONE).unwrap().snapshot()).unwrap();
-    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    block_on(site.host_client.place(ONE, &node_ids(&[2]))).unwrap();
     assert_eq!(block_on(session.propose(&1)), Ok(6));
-    block_on(site.client.place(ONE, &ids(&[1]))).unwrap();
+    block_on(site.host_client.place(ONE, &node_ids(&[1]))).unwrap();
     assert_eq!(block_on(session.propose(&1)), Ok(7));
 }
 
 #[test]
 fn group_returns_to_the_database_that_it_has_left_behind() {
-    let mut site = Site::stopped(2);
-    (1..=2).for_each(|id| site.start(id, |it| with_engine(it, &Engine::default())));
+    let mut site = stopped(2);
+    (1..=2).for_each(|id| site.start_host(id, |it| with_engine(it, &Engine::default())));
     leave_and_return(&site);
 }
 
 #[test]
 fn program_learns_of_each_step_of_its_replicas() {
     use ReplicaEvent::{Creating, Deleted, Started};
-    let mut site = Site::stopped(2);
+    let mut site = stopped(2);
     let engine = Engine::default();
     let events = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&events);
@@ -268,10 +265,10 @@ fn program_learns_of_each_step_of_its_replicas() {
         }
         seen.lock().unwrap().push(event);
     };
-    site.start(1, |it| with_engine(it, &engine).on_replica(listener));
-    site.start(2, |it| with_engine(it, &Engine::default()));
+    site.start_host(1, |it| with_engine(it, &engine).on_replica(listener));
+    site.start_host(2, |it| with_engine(it, &Engine::default()));
     leave_and_return(&site);
-    block_on(site.client.destroy(ONE)).unwrap();
+    block_on(site.host_client.destroy(ONE)).unwrap();
     eventually("all events", || (events.lock().unwrap().len() == 6).then_some(()));
     assert_eq!(*events.lock().unwrap(), [Creating, Started, Deleted].repeat(2));
     assert_fails(site.create(TWO, &[1]), "`on_replica` has panicked");

@@ -10,26 +10,25 @@ use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{
-    Begin, Cluster, Consistency, Context, NodeId, Options, Raft, ServeError, ServeOptions,
-    SnapshotView, StateMachine, block_on,
+    Begin, Consistency, Context, NodeId, Options, Raft, SnapshotView, StateMachine, block_on,
 };
-use test_cluster::assert_fails;
+use test_cluster::{Kind, Site, assert_fails};
 use test_support::eventually;
 
-use super::empty;
+use super::{empty, rename};
 use crate::embedding::pipes::Pipes;
-use crate::embedding::site::{Site, Sum, address, members, on_pipes};
+use crate::embedding::sum::{Sum, Sums, members, on_pipes, sums};
 
 #[test]
 fn node_rebuilds_a_foreign_or_lost_database() {
-    let mut other = Site::new(1, on_pipes(&Pipes::default()));
+    let mut other = sums(1, on_pipes(&Pipes::default()));
     other.stop_compacted(1);
-    let mut site = Site::new(3, on_pipes(&Pipes::default()));
+    let mut site = sums(3, on_pipes(&Pipes::default()));
     site.stop_compacted(3);
     fs::remove_dir_all(site.path("3/state")).unwrap();
     fs::rename(other.path("1/state"), site.path("3/state")).unwrap();
     assert_fails(site.try_start(3), "state away, and the node rebuilds it");
-    site.rename("3/state", "foreign");
+    rename(&site, "3/state", "foreign");
     site.start(3);
     site.stop_compacted(3);
 
@@ -87,129 +86,108 @@ impl<const VERSION: u32> StateMachine for Saved<VERSION> {
     }
 }
 
-/// Nodes with the machine [`Saved`]. Node 1 has the directory `1` and the database `1.sum`.
-struct Nodes {
-    cluster: Cluster,
-    pipes: Pipes,
-    dir: tempfile::TempDir,
-}
-
-impl Nodes {
-    fn new(count: u64) -> Nodes {
-        let dir = tempfile::tempdir().unwrap();
-        (1..=count).for_each(|id| fs::create_dir(dir.path().join(id.to_string())).unwrap());
-        Nodes { cluster: members(count), pipes: Pipes::default(), dir }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    fn auto(&self, id: u64) -> ServeOptions {
-        ServeOptions::auto(&self.cluster, NodeId(id), self.path(&id.to_string()))
-    }
-
-    fn serve<const VERSION: u32>(
-        &self,
-        id: u64,
-        options: ServeOptions,
-    ) -> Result<Raft<Saved<VERSION>>, ServeError> {
-        let file = self.path(&format!("{id}.sum"));
+/// Returns a stopped site in the directories of `site`. Node 1 has the database `1.sum`.
+fn saving<const VERSION: u32>(site: &Site<impl StateMachine>) -> Site<Saved<VERSION>> {
+    let dir = site.path("");
+    site.for_program(move |id| {
+        let file = dir.join(format!("{id}.sum"));
         let saved = fs::read(&file).map(|content| postcard::from_bytes(&content).unwrap());
         let (bookmark, sum) = saved.unwrap_or_default();
-        let options = options.streams(self.pipes.server(&address(id), None));
-        block_on(options.serve(Saved { file, bookmark, sum }))
-    }
-
-    fn start(&self, id: u64) -> Result<Raft<Saved<2>>, ServeError> {
-        self.serve(id, self.auto(id))
-    }
-
-    fn put_bookmark(&self, bookmark: &[u8]) {
-        fs::write(self.path("1.sum"), postcard::to_stdvec(&(bookmark, 5_u64)).unwrap()).unwrap();
-    }
+        Saved { file, bookmark, sum }
+    })
 }
 
-fn add_five(node: &Raft<Saved<2>>) {
-    eventually("a command", || block_on(node.forwarding().propose_once(b"name", 5)).ok());
+fn started(count: u64) -> Site<Saved<2>> {
+    let mut site = saving(&Site::stopped(Kind::Files, 1, |_| ()));
+    site.set_list(members(count)).set_serve_options(on_pipes(&Pipes::default()));
+    site.found(&site.ids());
+    site
 }
 
-/// Waits until the node has the sum 5. It then saves its database, and stops.
+fn put_bookmark(site: &Site<Saved<2>>, bookmark: &[u8]) {
+    fs::write(site.path("1.sum"), postcard::to_stdvec(&(bookmark, 5_u64)).unwrap()).unwrap();
+}
+
+/// Waits until node 1 has the sum 5. It then saves its database, and stops.
 #[track_caller]
-fn check_and_stop(node: &Raft<Saved<2>>) {
-    let sum = || block_on(node.query_with((), Consistency::Stale)).ok();
+fn check_and_stop(site: &mut Site<Saved<2>>) {
+    let sum = || block_on(site.nodes[&1].query_with((), Consistency::Stale)).ok();
     eventually("the sum", || sum().filter(|sum| *sum == 5));
-    eventually("its place", || node.status().waits_for.is_none().then_some(()));
-    eventually("a save", || block_on(node.snapshot()).ok());
-    block_on(node.shutdown());
+    site.wait_for(&[1], |status| status.waits_for.is_none());
+    eventually("a save", || block_on(site.nodes[&1].snapshot()).ok());
+    site.stop(1);
+}
+
+#[track_caller]
+fn returns(site: &mut Site<Saved<2>>) {
+    site.start(1);
+    check_and_stop(site);
 }
 
 #[test]
 fn node_returns_with_or_without_its_own_database() {
-    let nodes = Nodes::new(3);
-    let [first, second, third] = [1, 2, 3].map(|id| nodes.start(id).unwrap());
-    add_five(&first);
-    check_and_stop(&first);
-    let returns = || check_and_stop(&nodes.start(1).unwrap());
-    let dir = nodes.path("1");
-    let database = nodes.path("1.sum");
+    let mut site = started(3);
+    site.propose_at(1, &5);
+    check_and_stop(&mut site);
+    let dir = site.path(1);
+    let database = site.path("1.sum");
 
-    fs::rename(&dir, nodes.path("unmounted")).unwrap();
-    assert_fails(nodes.start(1), "check the path and the mount");
-    fs::rename(nodes.path("unmounted"), &dir).unwrap();
-    returns();
+    fs::rename(&dir, site.path("unmounted")).unwrap();
+    assert_fails(site.serve(1, site.serve_options(1)), "check the path and the mount");
+    fs::rename(site.path("unmounted"), &dir).unwrap();
+    returns(&mut site);
 
     empty(&dir);
-    assert_fails(nodes.start(1), "if the directory is lost, move the database away");
-    fs::rename(&database, nodes.path("away")).unwrap();
-    returns();
+    assert_fails(site.try_start(1), "if the directory is lost, move the database away");
+    fs::rename(&database, site.path("away")).unwrap();
+    returns(&mut site);
 
     empty(&dir);
-    let join = ServeOptions::new(&nodes.cluster, NodeId(1), &dir, Begin::Join);
-    assert_fails(nodes.serve::<2>(1, join), "delete the database and the data directory together");
+    let remedy = "delete the database and the data directory together";
+    assert_fails(site.try_begin(1, Begin::Join), remedy);
     empty(&dir);
     fs::remove_file(&database).unwrap();
-    returns();
+    returns(&mut site);
 
-    nodes.put_bookmark(b"damaged");
-    assert_fails(nodes.start(1), "let the node join again with an empty disk");
+    put_bookmark(&site, b"damaged");
+    assert_fails(site.try_start(1), "let the node join again with an empty disk");
     empty(&dir);
     fs::remove_file(&database).unwrap();
-    returns();
-    block_on(futures::future::join(second.shutdown(), third.shutdown()));
+    returns(&mut site);
 }
 
 #[test]
 fn data_of_a_newer_version_starts_with_that_version() {
-    let nodes = Nodes::new(1);
-    let node = nodes.start(1).unwrap();
-    eventually("version 2", || (node.status().version == 2).then_some(()));
-    add_five(&node);
-    block_on(node.shutdown());
-    let held_back = nodes.auto(1).options(|options| options.version_max = 1);
+    let mut site = started(1);
+    site.wait_for(&[1], |status| status.version == 2);
+    site.propose_at(1, &5);
+    site.stop(1);
+    let mut old = saving::<1>(&site);
     let remedy = "start a newer program, or raise the option `version_max`";
 
     // Without a save, the node finds the version only when it applies its log.
-    let reason = match nodes.serve::<1>(1, nodes.auto(1)) {
-        Ok(old) => block_on(old.stopped()).to_string(),
+    let reason = match old.serve(1, old.serve_options(1)) {
+        Ok(()) => old.problem(1),
         Err(error) => error.to_string(),
     };
     assert!(reason.contains(remedy), "{reason}");
-    check_and_stop(&nodes.start(1).unwrap());
+    old.stop(1);
+    returns(&mut site);
 
-    assert_fails(nodes.serve::<1>(1, nodes.auto(1)), remedy);
-    assert_fails(nodes.serve::<2>(1, held_back.clone()), remedy);
-    check_and_stop(&nodes.serve(1, held_back.options(|options| options.version_max = 2)).unwrap());
+    assert_fails(old.serve(1, old.serve_options(1)), remedy);
+    assert_fails(site.set_options(|options| options.version_max = 1).try_start(1), remedy);
+    returns(site.set_options(|options| options.version_max = 2));
+    site.set_options(|_| {});
 
     // No newer library exists. So this only checks that the refused start leaves the data usable.
-    let intact = fs::read(nodes.path("1.sum")).unwrap();
+    let intact = fs::read(site.path("1.sum")).unwrap();
     let meta = SnapshotMeta::new(EntryId::ZERO, Configuration::default());
     // The header of an image in format 7 begins with the version of the library.
     let base = [&postcard::to_stdvec(&meta).unwrap()[..], &[7, 99], &[0; 28]].concat();
-    nodes.put_bookmark(&[&crc32fast::hash(&base).to_le_bytes()[..], &base].concat());
-    let newer = fs::read(nodes.path("1.sum")).unwrap();
-    assert_fails(nodes.start(1), "version 99 of the library, but this program has only");
-    assert_eq!(fs::read(nodes.path("1.sum")).unwrap(), newer);
-    fs::write(nodes.path("1.sum"), intact).unwrap();
-    check_and_stop(&nodes.start(1).unwrap());
+    put_bookmark(&site, &[&crc32fast::hash(&base).to_le_bytes()[..], &base].concat());
+    let newer = fs::read(site.path("1.sum")).unwrap();
+    assert_fails(site.try_start(1), "version 99 of the library, but this program has only");
+    assert_eq!(fs::read(site.path("1.sum")).unwrap(), newer);
+    fs::write(site.path("1.sum"), intact).unwrap();
+    returns(&mut site);
 }

@@ -8,45 +8,39 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorageOptions, Inspection, RedbStorage};
 use raft_rsm::transport::TransportFactory;
-use raft_rsm::{Begin, ConnectOptions, NodeId, ServeOptions, block_on};
+use raft_rsm::{Begin, NodeId, ServeOptions, block_on};
 use redb::TableDefinition;
 use test_cluster::assert_fails;
 use test_support::{eventually, is_long, short_or_long};
 
-use super::{empty, restore};
+use super::{empty, rename, restore};
 use crate::embedding::hub::{Fault, Hub};
+use crate::embedding::own_storage::on_redb;
 use crate::embedding::pipes::Pipes;
-use crate::embedding::site::{Site, Sum, members, on_pipes};
+use crate::embedding::sum::{Sums, client_on, members, sums};
 
 const FILE: &str = "3/storage/raft.redb";
 
-fn on_redb(count: u64, pipes: &Pipes) -> Site {
-    let plug_in = on_pipes(pipes);
-    Site::new(count, move |id, options| plug_in(id, options).own_storage(RedbStorage::factory()))
-}
-
 #[test]
 fn node_with_an_unusable_storage_joins_again() {
-    let mut site = on_redb(3, &Pipes::default());
+    let mut site = sums(3, on_redb(&Pipes::default()));
     let cluster = site.nodes[&3].cluster_id().unwrap();
     site.stop(3);
-    site.rename("3/own-storage", "owner");
+    rename(&site, "3/own-storage", "owner");
     assert_fails(site.try_start(3), "empty this directory, and delete the data of the storage");
-    site.rename("owner", "3/own-storage");
-    site.rename(FILE, "former");
+    rename(&site, "owner", "3/own-storage");
+    rename(&site, FILE, "former");
     assert_fails(site.try_start(3), "if its data is lost, empty this directory too");
     fs::write(site.path(FILE), "").unwrap();
     assert_fails(site.try_start(3), "join again, with an empty data directory");
     fs::remove_dir_all(site.path(3)).unwrap();
-    let auto = ServeOptions::auto(&site.cluster, NodeId(3), site.path(3));
-    assert_fails(site.serve(3, auto), "check the path, or create it");
-    fs::create_dir(site.path(3)).unwrap();
+    assert_fails(site.serve(3, site.serve_options(3)), "check the path, or create it");
     site.returns(3);
 
-    site.rename(FILE, "current");
-    site.rename("former", FILE);
+    rename(&site, FILE, "current");
+    rename(&site, "former", FILE);
     assert_fails(site.try_start(3), "check their paths");
-    site.rename("current", FILE);
+    rename(&site, "current", FILE);
     site.returns(3);
 
     fs::write(site.path(FILE), "damaged").unwrap();
@@ -62,7 +56,7 @@ fn node_with_an_unusable_storage_joins_again() {
 /// No newer program exists. So the test checks that the refused start has left the data usable.
 #[test]
 fn storage_of_a_newer_format_keeps_its_data() {
-    let mut site = on_redb(1, &Pipes::default());
+    let mut site = sums(1, on_redb(&Pipes::default()));
     site.stop(1);
     let path = site.path("1/storage/raft.redb");
     let set_newer = |is_newer: bool| {
@@ -82,17 +76,16 @@ fn storage_of_a_newer_format_keeps_its_data() {
 #[test]
 fn sole_voter_without_its_database_restores_a_backup() {
     let pipes = Pipes::default();
-    let mut site = on_redb(1, &pipes);
-    let client = ConnectOptions::new(&site.cluster).streams(pipes.dialler(None)).connect::<Sum>();
+    let mut site = sums(1, on_redb(&pipes));
+    let client = client_on(&site, &pipes);
     block_on(client.back_up(NodeId(1), &site.path("backup"), |_, _| ())).unwrap();
     // Without a restart, the node would keep the backup's snapshot for a minute.
-    site.stop(1);
-    site.start(1);
+    site.restart(1);
     site.stop_compacted(1);
     fs::remove_dir_all(site.path("1/state")).unwrap();
     assert_fails(site.try_start(1), "if there are none, or they elect no leader, restore a backup");
     empty(&site.path(1));
-    restore(&site.path("backup"), &site.path(1), &site.cluster);
+    restore(&site.path("backup"), &site.path(1), site.list());
     site.start(1);
     assert_eq!(eventually("the sum", || block_on(site.nodes[&1].query(())).ok()), 1);
 }
@@ -103,19 +96,17 @@ fn survivor_with_a_database_is_backed_up_and_restored() {
     let cases = [(true, true), (true, false), (false, true)];
     for (restarts, has_later_entry) in cases.into_iter().take(short_or_long(1, 3)) {
         let pipes = Pipes::default();
-        let mut site = on_redb(2, &pipes);
+        let mut site = sums(2, on_redb(&pipes));
         site.compact();
         if has_later_entry {
             site.add_at(1);
         }
         site.stop(2);
         if restarts {
-            site.stop(1);
-            site.start(1);
+            site.restart(1);
         }
         assert_fails(Inspection::of(&site.path(1)), "back it up over the network");
-        let client =
-            ConnectOptions::new(&site.cluster).streams(pipes.dialler(None)).connect::<Sum>();
+        let client = client_on(&site, &pipes);
         block_on(client.back_up(NodeId(1), &site.path("backup"), |_, _| ())).unwrap();
         site.stop(1);
         empty(&site.path(1));
@@ -130,7 +121,7 @@ fn node_without_its_database_returns_after_the_others() {
     if !is_long() {
         return;
     }
-    let mut site = on_redb(3, &Pipes::default());
+    let mut site = sums(3, on_redb(&Pipes::default()));
     site.stop_compacted(3);
     (1..=2).for_each(|id| site.stop(id));
     fs::remove_dir_all(site.path("3/state")).unwrap();
@@ -149,7 +140,7 @@ fn files_are_imported_after_their_repair_by_a_restart() {
             false => options.own_transport(hub.clone()),
         }
     };
-    let mut site = Site::new(3, plug_in(false));
+    let mut site = sums(3, plug_in(false));
     site.stop_compacted(3);
     // This begins a repair, which only a running node completes.
     fs::remove_dir_all(site.path("3/state")).unwrap();
@@ -157,21 +148,18 @@ fn files_are_imported_after_their_repair_by_a_restart() {
     let others = TransportFactory::connector(&hub, None);
     let disk = Arc::new(StdFileSystem);
     let runtime = Arc::new(ThreadRuntime::new());
-    block_on(Begin::Again.storage(&site.cluster, files, &*others, disk, runtime)).unwrap();
+    block_on(Begin::Again.storage(site.list(), files, &*others, disk, runtime)).unwrap();
 
-    site.plug_in = Box::new(plug_in(true));
+    site.set_serve_options(plug_in(true));
     assert_fails(site.try_start(3), "run the node without `own_storage` until it is");
-    site.plug_in = Box::new(plug_in(false));
+    site.set_serve_options(plug_in(false));
     site.start(3);
     site.add_at(3);
-    eventually("the repair", || site.nodes[&3].status().lost.is_none().then_some(()));
+    site.wait_for(&[3], |status| status.lost.is_none());
     site.stop(3);
 
-    site.plug_in = Box::new(plug_in(true));
-    let cluster = site.cluster.clone();
-    let dir = site.path(3);
-    let options = |begin| ServeOptions::new(&cluster, NodeId(3), &dir, begin);
-    assert_fails(site.serve(3, options(Begin::Join)), "with this data (`Begin::Again`)");
-    site.serve(3, options(Begin::Again)).unwrap();
+    site.set_serve_options(plug_in(true));
+    assert_fails(site.try_begin(3, Begin::Join), "with this data (`Begin::Again`)");
+    site.begin(3, Begin::Again);
     site.add_at(3);
 }

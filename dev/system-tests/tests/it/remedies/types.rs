@@ -1,23 +1,22 @@
 //! Follows the advice of errors about the user's types, on three nodes that are upgraded one at a time.
 
 use std::fmt::Debug;
+use std::fs;
 use std::io::{self, Read};
-use std::time::Duration;
 
 use raft_rsm::testing::{from_bytes_in, to_bytes_in};
 use raft_rsm::{
-    Client, Cluster, ConnectOptions, Context, NodeId, Raft, SelfDescribing, ServeOptions, Since,
-    SnapshotView, StateMachine, block_on, checked_snapshot_of, restore_into, snapshot_of,
-    with_causes,
+    Context, SelfDescribing, Since, SnapshotView, StateMachine, block_on, checked_snapshot_of,
+    restore_into, snapshot_of, with_causes,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use test_support::{eventually, free_members};
+use test_cluster::Kind;
+use test_support::eventually;
 
 use crate::logs::{count_lines, record_logs};
 use crate::own_process::in_own_process;
-use crate::teardown::shut_down_all;
 
 /// The commands and responses of one release. All releases have the same default command.
 trait Release:
@@ -72,84 +71,71 @@ impl<R: Release> StateMachine for List<R> {
     }
 }
 
-struct Nodes<R: Release>(Vec<Raft<List<R>>>);
+type Site<R> = test_cluster::Site<List<R>>;
 
-impl<R: Release> Drop for Nodes<R> {
-    fn drop(&mut self) {
-        shut_down_all(self.0.iter());
-    }
+const ALL: [u64; 3] = [1, 2, 3];
+
+fn started<R: Release>() -> Site<R> {
+    let mut site = Site::stopped(Kind::Files, ALL.len(), |_| List(Vec::new()));
+    site.set_options(|options| options.divergence_check_entries = 1);
+    ALL.into_iter().for_each(|id| start(&mut site, id).unwrap());
+    assert_all_have(&site, &[]);
+    site
 }
 
-impl<R: Release> Nodes<R> {
-    fn assert_all_have(&self, expected: &[R]) {
-        self.0.iter().for_each(|raft| assert_eq!(state_of(raft), format!("{expected:?}")));
-    }
+/// `Site::start` would also compile the code of hosts for each release.
+fn start<R: Release>(site: &mut Site<R>, id: u64) -> Result<(), String> {
+    fs::create_dir_all(site.path(id)).unwrap();
+    site.serve(id, site.serve_options(id)).map_err(|error| with_causes(&error))
 }
 
-fn state_of<R: Release>(raft: &Raft<List<R>>) -> String {
+fn state_of<R: Release>(site: &Site<R>, id: u64) -> String {
     eventually("an answer", || {
-        assert!(raft.status().running, "{}", block_on(raft.stopped()));
-        block_on(raft.query(())).ok()
+        site.assert_runs(id);
+        block_on(site.nodes[&id].query(())).ok()
     })
 }
 
-struct Site {
-    members: Cluster,
-    dirs: [tempfile::TempDir; 3],
+fn assert_all_have<R: Release>(site: &Site<R>, expected: &[R]) {
+    ALL.into_iter().for_each(|id| assert_eq!(state_of(site, id), format!("{expected:?}")));
 }
 
-impl Site {
-    fn new<R: Release>() -> (Site, Nodes<R>) {
-        let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let site = Site { members: free_members(3).parse().unwrap(), dirs };
-        let nodes = Nodes((0..3).map(|at| site.start(at).unwrap()).collect());
-        nodes.assert_all_have(&[]);
-        (site, nodes)
-    }
+/// The client may have another release than the site.
+fn propose<R: Release>(site: &Site<impl Release>, command: &R) -> Result<Option<R>, String> {
+    let client = site.connect_options().connect::<List<R>>();
+    block_on(client.session().propose(command)).map_err(|error| error.to_string())
+}
 
-    fn start<R: Release>(&self, at: usize) -> Result<Raft<List<R>>, String> {
-        let serve = ServeOptions::auto(&self.members, NodeId(at as u64 + 1), self.dirs[at].path());
-        let serve = serve.options(|options| options.divergence_check_entries = 1);
-        block_on(serve.serve(List(Vec::new()))).map_err(|error| with_causes(&error))
-    }
-
-    fn propose<R: Release>(&self, command: &R) -> Result<Option<R>, String> {
-        let client: Client<List<R>> =
-            ConnectOptions::new(&self.members).deadline(Duration::from_secs(60)).connect();
-        block_on(client.session().propose(command)).map_err(|error| error.to_string())
-    }
-
-    /// Runs `New` on one node until it stops, and then starts the previous program. Returns the reason.
-    fn fail_upgrade<Old: Release, New: Release>(&self, nodes: &mut Nodes<Old>) -> String {
-        let before = state_of(&nodes.0[0]);
-        block_on(nodes.0[0].shutdown());
-        let stopped = self.start::<New>(0).map(|raft| {
-            eventually("the stop", || {
-                let _ = self.propose(&Old::default());
-                (!raft.status().running).then_some(())
-            });
-            block_on(raft.shutdown());
-            block_on(raft.stopped()).to_string()
+/// Runs `New` on one node until it stops, and then starts the previous program. Returns the reason.
+fn fail_upgrade<Old: Release, New: Release>(old: &mut Site<Old>) -> String {
+    let before = state_of(old, 1);
+    old.stop(1);
+    let mut new = old.for_program(|_| List::<New>(Vec::new()));
+    let stopped = start(&mut new, 1).map(|()| {
+        eventually("the stop", || {
+            let _ = propose(old, &Old::default());
+            (new.running() == 0).then_some(())
         });
-        nodes.0[0] = self.start(0).unwrap();
-        self.propose(&Old::default()).unwrap();
-        nodes.0.iter().for_each(|raft| assert_eq!(state_of(raft), before));
-        stopped.unwrap_or_else(|error| error)
-    }
+        new.problem(1)
+    });
+    new.stop(1);
+    start(old, 1).unwrap();
+    propose(old, &Old::default()).unwrap();
+    ALL.into_iter().for_each(|id| assert_eq!(state_of(old, id), before));
+    stopped.unwrap_or_else(|error| error)
+}
 
-    fn upgrade<Old: Release, New: Release>(&self, old: &Nodes<Old>) -> Nodes<New> {
-        let mut new = Nodes(Vec::new());
-        for (at, raft) in old.0.iter().enumerate() {
-            state_of(raft);
-            block_on(raft.shutdown());
-            new.0.push(self.start(at).unwrap());
-            self.propose(&Old::default()).unwrap();
-            state_of(&new.0[at]);
-        }
-        let is_in_force = || new.0.iter().all(|raft| raft.status().version == New::VERSION);
-        eventually("the new version", || is_in_force().then_some(()));
-        new
+fn upgrade<Old: Release, New: Release>(mut old: Site<Old>) -> Site<New> {
+    let mut new = old.for_program(|_| List(Vec::new()));
+    for id in ALL {
+        state_of(&old, id);
+        old.stop(id);
+        start(&mut new, id).unwrap();
+        propose(&old, &Old::default()).unwrap();
+        state_of(&new, id);
     }
+    new.wait_for(&ALL, |status| status.version == New::VERSION);
+    new
 }
 
 /// Defines the commands of a release, which begin with the default command.
@@ -176,20 +162,23 @@ fn unmarked_field_needs_the_previous_program_and_since() {
         const VERSION: u32 = 2;
     }
 
-    let (site, mut old) = Site::new::<Old>();
-    site.propose(&Old::Sell { cents: 50 }).unwrap();
-    let request = site.propose(&Unmarked::Sell { cents: 1, fee: 1 }).unwrap_err();
-    let entry = site.fail_upgrade::<_, Unmarked>(&mut old);
-    block_on(old.0[0].snapshot()).unwrap();
-    let snapshot = site.fail_upgrade::<_, Unmarked>(&mut old);
+    let mut site = started::<Old>();
+    propose(&site, &Old::Sell { cents: 50 }).unwrap();
+    let request = propose(&site, &Unmarked::Sell { cents: 1, fee: 1 }).unwrap_err();
+    let entry = fail_upgrade::<_, Unmarked>(&mut site);
+    block_on(site.nodes[&1].snapshot()).unwrap();
+    let snapshot = fail_upgrade::<_, Unmarked>(&mut site);
     for (text, place) in [(request, "request"), (entry, "entry"), (snapshot, "snapshot")] {
         assert_says(&text, &[place, "Since", "the previous program"]);
         assert!(!text.contains("SelfDescribing"), "{text}");
     }
 
-    let new = site.upgrade(&old);
-    site.propose(&Marked::Sell { cents: 60, fee: 6 }).unwrap();
-    new.assert_all_have(&[Marked::Sell { cents: 50, fee: 0 }, Marked::Sell { cents: 60, fee: 6 }]);
+    let site = upgrade(site);
+    propose(&site, &Marked::Sell { cents: 60, fee: 6 }).unwrap();
+    assert_all_have(
+        &site,
+        &[Marked::Sell { cents: 50, fee: 0 }, Marked::Sell { cents: 60, fee: 6 }],
+    );
 }
 
 #[test]
@@ -204,9 +193,9 @@ fn attributes_of_a_command_are_corrected_in_place() {
     impl Release for Old {}
     impl Release for New {}
 
-    let (site, old) = Site::new::<Old>();
-    site.propose(&Old::Note { text: Some(1) }).unwrap();
-    let refusal = |command| block_on(old.0[0].propose(command)).unwrap_err().to_string();
+    let site = started::<Old>();
+    propose(&site, &Old::Note { text: Some(1) }).unwrap();
+    let refusal = |command| block_on(site.nodes[&1].propose(command)).unwrap_err().to_string();
     assert_says(&refusal(Old::Note { text: None }), &["remove `skip_serializing_if`"]);
     assert_says(&refusal(Old::Pay), &["to the end of the enum", "unless a response"]);
     let login = Old::Login { secret: Some(7) };
@@ -224,9 +213,9 @@ fn attributes_of_a_command_are_corrected_in_place() {
         New::Pay,
     ];
     for command in &all[1..] {
-        site.propose(command).unwrap();
+        propose(&site, command).unwrap();
     }
-    site.upgrade(&old).assert_all_have(&all);
+    assert_all_have(&upgrade(site), &all);
 }
 
 #[test]
@@ -265,9 +254,9 @@ fn refused_response_is_corrected_by_a_new_command() {
         }
     }
 
-    let (site, mut old) = Site::new::<Old>();
-    assert_says(&site.propose(&Old::Sell).unwrap_err(), &["docs/types.md"]);
-    let reason = site.fail_upgrade::<_, InPlace>(&mut old);
+    let mut site = started::<Old>();
+    assert_says(&propose(&site, &Old::Sell).unwrap_err(), &["docs/types.md"]);
+    let reason = fail_upgrade::<_, InPlace>(&mut site);
     // The replay is refused only if the node had recorded the confirmed responses before it stopped.
     if reason.contains("gives other responses") {
         assert_says(&reason, &["start the previous program"]);
@@ -275,9 +264,9 @@ fn refused_response_is_corrected_by_a_new_command() {
         assert_says(&reason, &["has diverged", "start the previous program; otherwise"]);
     }
 
-    let new = site.upgrade(&old);
-    assert_eq!(site.propose(&New::Sell2), Ok(Some(New::Sold2 { note: None })));
-    new.assert_all_have(&[New::Sell, New::Sell2]);
+    let site = upgrade(site);
+    assert_eq!(propose(&site, &New::Sell2), Ok(Some(New::Sold2 { note: None })));
+    assert_all_have(&site, &[New::Sell, New::Sell2]);
 }
 
 #[test]
@@ -295,16 +284,16 @@ fn wrapper_is_added_in_a_new_variant() {
         }
     }
 
-    let (site, mut old) = Site::new::<Old>();
-    site.propose(&Old::Put(None)).unwrap();
-    let refusal = site.propose(&Old::Put(Some(json!(1)))).unwrap_err();
+    let mut site = started::<Old>();
+    propose(&site, &Old::Put(None)).unwrap();
+    let refusal = propose(&site, &Old::Put(Some(json!(1)))).unwrap_err();
     assert_says(&refusal, &["SelfDescribing", "only as docs/types.md shows"]);
-    assert_says(&site.fail_upgrade::<_, InPlace>(&mut old), &["the previous program"]);
+    assert_says(&fail_upgrade::<_, InPlace>(&mut site), &["the previous program"]);
 
-    let new = site.upgrade(&old);
+    let site = upgrade(site);
     let put = New::Put2(json!(1).into());
-    site.propose(&put).unwrap();
-    new.assert_all_have(&[New::Put(None), put]);
+    propose(&site, &put).unwrap();
+    assert_all_have(&site, &[New::Put(None), put]);
 }
 
 #[test]

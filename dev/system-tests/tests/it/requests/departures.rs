@@ -8,12 +8,9 @@ use std::thread;
 use std::time::Duration;
 
 use futures::StreamExt;
-use raft_rsm::{
-    Context, MembershipChange, Options, QueryError, Raft, SnapshotView, StateMachine, block_on,
-};
+use raft_rsm::{Context, MembershipChange, QueryError, Raft, SnapshotView, StateMachine, block_on};
+use test_cluster::{Kind, Site, on_each_kind};
 use test_support::{SetOnDrop, eventually, is_long, short_or_long};
-
-use super::site::{Kind, Site, on_both};
 
 /// The number of commands.
 #[derive(Default)]
@@ -47,16 +44,10 @@ impl StateMachine for Count {
     }
 }
 
-/// A busy machine must not cause an election.
-pub(super) fn patient(options: &mut Options) {
-    options.core.election_timeout = Duration::from_secs(3);
-    options.request_timeout = Duration::from_secs(60);
-}
-
 /// The commands have no names, so the nodes cannot repeat one whose outcome is in doubt.
 fn leaves_nothing_in_doubt(kind: Kind, depart: Departure) {
-    // The long form has 100 departures. They overlap, because a new cluster waits seconds for its first election.
-    // But the tests take turns: all their clusters together would stall two cores for an election timeout.
+    // The long form has 100 departures. They overlap, because a new cluster waits for its first election.
+    // But the tests take turns, because all their clusters together would overload two cores.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = is_long().then(|| TURN.lock());
     let (clusters, rounds) = short_or_long((1, 1), (20, 5));
@@ -71,11 +62,15 @@ fn leaves_nothing_in_doubt(kind: Kind, depart: Departure) {
 type Departure = fn(&Site<Count>, &Raft<Count>);
 
 fn depart_once(kind: Kind, depart: Departure) {
-    let site = Site::<Count>::with(kind, patient);
+    let mut site = Site::stopped(kind, 3 + usize::from(kind == Kind::Hosts), |_| Count::default());
+    // A drain needs a spare host.
+    if kind == Kind::Hosts {
+        site.start(4);
+    }
+    site.found_stable(&[1, 2, 3]);
     let leader = site.leader();
     let before = leader.status();
-    let followers: Vec<_> =
-        site.replicas.values().filter(|it| it.status().id != before.id).collect();
+    let followers: Vec<_> = site.nodes.values().filter(|it| it.status().id != before.id).collect();
     let acknowledged = AtomicU64::new(0);
     let must_stop = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -123,13 +118,13 @@ fn shutdown_leaves_nothing_in_doubt(kind: Kind) {
 #[test]
 fn drain_leaves_nothing_in_doubt() {
     leaves_nothing_in_doubt(Kind::Hosts, |site, leader| {
-        block_on(site.of_hosts.drain(&[leader.status().id])).unwrap();
+        block_on(site.host_client.drain(&[leader.status().id])).unwrap();
     });
 }
 
 /// The node that departs forwards the commands itself. Each is answered or definitely refused.
 fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
-    let site = Site::<Count>::with(kind, patient);
+    let site = Site::<Count>::stable(kind, 3);
     let departing = site.follower();
     let acknowledged = AtomicU64::new(0);
     thread::scope(|scope| {
@@ -147,8 +142,9 @@ fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
 }
 
 fn removed_leader_refuses_at_once(kind: Kind) {
-    let site =
-        Site::<Count>::with(kind, |options| options.request_timeout = Duration::from_secs(3600));
+    let mut site = Site::stopped(kind, 3, |_| Count::default());
+    site.set_options(|options| options.request_timeout = Duration::from_secs(3600));
+    site.found_stable(&[1, 2, 3]);
     let leader = site.leader();
     block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();
     eventually("the removal", || leader.status().is_removed().then_some(()));
@@ -156,7 +152,7 @@ fn removed_leader_refuses_at_once(kind: Kind) {
 }
 
 fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
-    let site = Site::<Count>::with(kind, patient);
+    let site = Site::<Count>::stable(kind, 3);
     let follower = site.follower();
     let mut changes = follower.status_changes();
     block_on(site.leader().change_membership(MembershipChange::Remove(follower.status().id)))
@@ -170,10 +166,11 @@ fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
     assert!(is_deleted || error == QueryError::NotLeader { leader: None }, "{error}");
 }
 
-on_both! {
+on_each_kind! {
     removed_follower_refuses_while_it_still_has_a_leader
-    departing_node_leaves_nothing_in_doubt
     removed_leader_refuses_at_once
+    ; except on own storage:
+    departing_node_leaves_nothing_in_doubt
     removal_leaves_nothing_in_doubt
     transfer_leaves_nothing_in_doubt
     shutdown_leaves_nothing_in_doubt

@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::join;
 use raft_rsm::{
-    Context, Impairment, MembershipChange, NodeId, Options, SnapshotView, StateMachine, block_on,
+    Context, Impairment, MembershipChange, NodeId, SnapshotView, StateMachine, block_on,
 };
+use test_cluster::{Kind, Site, on_each_kind};
 use test_support::eventually;
-
-use super::site::{IDS, Kind, Site, on_both};
 
 /// The nodes whose machines do not finish a restore.
 type Blocked = Arc<Mutex<Vec<NodeId>>>;
@@ -52,32 +51,22 @@ impl StateMachine for Slow {
     }
 }
 
-/// A busy machine must not cause an election.
-fn patient(options: &mut Options) {
-    options.core.election_timeout = Duration::from_secs(3);
-    options.request_timeout = Duration::from_secs(60);
-}
-
 /// Returns a site whose last `count` followers restore, and the leader knows it. A leader prefers the highest
 /// id among equals, so it would choose one of these followers.
 fn with_restoring_followers(kind: Kind, count: usize) -> (Site<Slow>, Blocked) {
     let blocked = Blocked::default();
     let shared = Arc::clone(&blocked);
-    let make = move |id| Slow { id, blocked: Arc::clone(&shared), commands: 0 };
-    let equal = |options: &mut Options| {
-        patient(options);
-        options.priority = 0;
-    };
-    let mut site = Site::of(kind, equal, Arc::new(make));
+    let make = move |id| Slow { id: NodeId(id), blocked: Arc::clone(&shared), commands: 0 };
+    let mut site = Site::stopped(kind, 3, make);
+    site.set_options(|options| options.priority = 0).found_stable(&[1, 2, 3]);
     block_on(site.client.propose(&())).unwrap();
-    let leader = site.leader().status().id;
-    for id in IDS.into_iter().rev().filter(|id| *id != leader).take(count) {
-        block_on(site.replicas[&id].query(())).unwrap();
-        block_on(site.replicas[&id].snapshot()).unwrap();
-        blocked.lock().unwrap().push(id);
-        site.restart(id, equal);
-        let is_known = || site.leader().status().impaired.contains(&(id, Impairment::Restoring));
-        eventually("the report", || is_known().then_some(()));
+    for id in site.follower_ids().into_iter().rev().take(count) {
+        block_on(site.nodes[&id].query(())).unwrap();
+        block_on(site.nodes[&id].snapshot()).unwrap();
+        blocked.lock().unwrap().push(NodeId(id));
+        site.restart(id);
+        let report = (NodeId(id), Impairment::Restoring);
+        site.wait_for(&[site.leader_id()], |status| status.impaired.contains(&report));
     }
     (site, blocked)
 }
@@ -128,18 +117,18 @@ fn removal_of_the_leader_waits_for_a_voter_that_can_lead(kind: Kind) {
 fn restoring_leader_hands_over_once_a_voter_can_serve(kind: Kind) {
     let (site, blocked) = with_restoring_followers(kind, 2);
     let old = site.leader().status().id;
-    block_on(site.replicas[&old].shutdown());
+    block_on(site.nodes[&old.0].shutdown());
     let leader_id =
-        || site.replicas.values().find_map(|it| it.status().leader.filter(|id| *id != old));
+        || site.nodes.values().find_map(|it| it.status().leader.filter(|id| *id != old));
     let restoring = eventually("a successor", leader_id);
-    let command = site.replicas[&restoring].forwarding();
+    let command = site.nodes[&restoring.0].forwarding();
     let finish_other = async { blocked.lock().unwrap().retain(|id| *id == restoring) };
     assert_eq!(block_on(join(command.propose(()), finish_other)), (Ok(2), ()));
     assert_ne!(site.leader().status().id, restoring);
     blocked.lock().unwrap().clear();
 }
 
-on_both! {
+on_each_kind! {
     leader_shuts_down_in_favour_of_the_healthy_voter
     transfer_waits_until_its_target_has_restored
     removal_of_the_leader_waits_for_a_voter_that_can_lead

@@ -1,35 +1,38 @@
 //! The version of the library comes into force once all members offer it.
 
 use raft_rsm::{Options, StateMachine, block_on};
+use test_cluster::{Kind, Site, on_each_kind};
 use test_support::eventually;
 
 use super::departures::Count;
-use super::site::{IDS, Kind, Site, on_both};
 
 fn hold_back(options: &mut Options) {
     options.version_max = <Count as StateMachine>::version();
 }
 
 fn versions(site: &Site<Count>) -> Vec<u32> {
-    site.replicas.values().map(|raft| raft.status().library_version).collect()
+    site.nodes.values().map(|raft| raft.status().library_version).collect()
 }
 
 fn version_waits_for_the_last_member_and_then_stays(kind: Kind) {
-    let mut site = Site::<Count>::with(kind, hold_back);
-    for id in IDS {
+    let mut site = Site::stopped(kind, 3, |_| Count::default());
+    site.set_options(hold_back).found(&[1, 2, 3]);
+    site.set_options(|_| {});
+    for id in 1..=3 {
         block_on(site.client.session().propose(&())).unwrap();
         assert_eq!(versions(&site), [0; 3]);
-        site.restart(id, |_| {});
+        site.restart(id);
     }
     eventually("the version", || (versions(&site) == [3; 3]).then_some(()));
-    for id in IDS {
-        block_on(site.replicas[&id].snapshot()).unwrap();
-        site.restart(id, hold_back);
+    site.set_options(hold_back);
+    for id in 1..=3 {
+        block_on(site.nodes[&id].snapshot()).unwrap();
+        site.restart(id);
     }
     assert_eq!(block_on(site.client.session().propose(&())), Ok(4));
     eventually("the version", || (versions(&site) == [3; 3]).then_some(()));
 }
 
-on_both! {
+on_each_kind! {
     version_waits_for_the_last_member_and_then_stays
 }

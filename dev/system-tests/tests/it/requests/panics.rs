@@ -4,8 +4,6 @@ use std::fmt::Display;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use futures::StreamExt;
 use raft_rsm::{
@@ -13,9 +11,8 @@ use raft_rsm::{
     SubscriptionError, block_on,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use test_support::eventually;
-
-use super::site::{IDS, Kind, Site, on_both};
+use test_cluster::{Elections, Kind, Site, on_each_kind};
+use test_support::{TIME_LIMIT, eventually};
 
 /// A command or a query that names the function in which the machine panics.
 #[derive(Copy, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -62,19 +59,15 @@ impl Serialize for Echo {
     }
 }
 
-const IN_MEMORY: u8 = 0;
-const RELEASED_DATABASE: u8 = 1;
-const MARKING_DATABASE: u8 = 2;
-
-/// The machines of the test for a panic in `apply`, on nodes and on hosts.
-const OF_NODES: u8 = 3;
-const OF_HOSTS: u8 = 4;
-
-/// For each kind of machine: whether its program is corrected.
-static IS_CORRECTED: [AtomicBool; 5] = [const { AtomicBool::new(false) }; 5];
-
-#[derive(Default)]
-struct Fragile<const STATE: u8 = IN_MEMORY>;
+#[derive(Copy, Clone, Default, PartialEq)]
+enum Fragile {
+    #[default]
+    InMemory,
+    /// Does not panic in `apply`.
+    Corrected,
+    ReleasedDatabase,
+    MarkingDatabase,
+}
 
 fn answer(place: In) -> Echo {
     if place == In::Database {
@@ -84,7 +77,7 @@ fn answer(place: In) -> Echo {
     Echo(place)
 }
 
-impl<const STATE: u8> StateMachine for Fragile<STATE> {
+impl StateMachine for Fragile {
     type Command = In;
     type Response = Echo;
     type Query = In;
@@ -100,7 +93,7 @@ impl<const STATE: u8> StateMachine for Fragile<STATE> {
     }
 
     fn apply(&mut self, _: &Context, place: In) -> Echo {
-        if !IS_CORRECTED[usize::from(STATE)].load(Ordering::Relaxed) {
+        if *self != Fragile::Corrected {
             place.panic_if(In::Apply);
         }
         Echo(place)
@@ -138,11 +131,14 @@ impl<const STATE: u8> StateMachine for Fragile<STATE> {
     }
 
     fn database(&mut self) -> Option<&mut dyn Database<In, Echo>> {
-        if matches!(STATE, RELEASED_DATABASE | MARKING_DATABASE) { Some(self) } else { None }
+        match self {
+            Fragile::InMemory | Fragile::Corrected => None,
+            Fragile::ReleasedDatabase | Fragile::MarkingDatabase => Some(self),
+        }
     }
 }
 
-impl<const STATE: u8> Database<In, Echo> for Fragile<STATE> {
+impl Database<In, Echo> for Fragile {
     fn open(&mut self, _: Option<&Path>) -> io::Result<Vec<u8>> {
         Ok(Vec::new())
     }
@@ -156,7 +152,7 @@ impl<const STATE: u8> Database<In, Echo> for Fragile<STATE> {
     }
 
     fn marks_failures(&self) -> bool {
-        STATE == MARKING_DATABASE
+        *self == Fragile::MarkingDatabase
     }
 
     fn reader(&self) -> Option<Reader<In, Echo>> {
@@ -173,16 +169,16 @@ fn assert_planted<T>(result: Result<T, impl Display>, place: In) {
 /// Checks that all replicas run, and that they have counted this many failures together. So no request was
 /// repeated.
 #[track_caller]
-fn assert_unharmed<const STATE: u8>(site: &Site<Fragile<STATE>>, failures: u64) {
+fn assert_unharmed(site: &Site<Fragile>, failures: u64) {
     assert_eq!(block_on(site.client.session().propose(&In::Nothing)), Ok(Echo(In::Nothing)));
     assert_eq!(block_on(site.client.query(&In::Nothing)), Ok(Echo(In::Nothing)));
     assert_eq!(site.running(), 3);
-    let counts = site.replicas.values().map(|raft| raft.metrics().failed_requests);
+    let counts = site.nodes.values().map(|raft| raft.metrics().failed_requests);
     assert_eq!(counts.sum::<u64>(), failures);
 }
 
 fn check_of_a_command_refuses_only_that_command(kind: Kind) {
-    let site = Site::<Fragile>::new(kind);
+    let site = Site::<Fragile>::stable(kind, 3);
     for place in [In::Deserialize, In::Authorization, In::Admission, In::Since] {
         let remote = block_on(site.client.propose(&place));
         assert!(remote.as_ref().is_err_and(|error| !error.may_take_effect()));
@@ -195,18 +191,17 @@ fn check_of_a_command_refuses_only_that_command(kind: Kind) {
 }
 
 fn query_ends_only_itself(kind: Kind) {
-    let site = Site::<Fragile>::new(kind);
-    let wait = Duration::from_secs(5);
+    let site = Site::<Fragile>::stable(kind, 3);
     assert_planted(block_on(site.client.query(&In::Deserialize)), In::Deserialize);
     for place in [In::Query, In::IsReady] {
-        assert_planted(block_on(site.client.query_when_ready(&place, wait)), place);
-        assert_planted(block_on(site.leader().query_when_ready(place, wait)), place);
+        assert_planted(block_on(site.client.query_when_ready(&place, TIME_LIMIT)), place);
+        assert_planted(block_on(site.leader().query_when_ready(place, TIME_LIMIT)), place);
     }
     assert_unharmed(&site, 5);
 }
 
 fn subscription_ends_with_an_error(kind: Kind) {
-    let site = Site::<Fragile>::new(kind);
+    let site = Site::<Fragile>::stable(kind, 3);
     for place in [In::Deserialize, In::Query, In::IsReady] {
         for mut subscription in [site.client.subscribe(&place), site.leader().subscribe(&place)] {
             let first = block_on(subscription.next()).unwrap();
@@ -220,7 +215,7 @@ fn subscription_ends_with_an_error(kind: Kind) {
 }
 
 fn result_that_cannot_be_serialized_is_an_error(kind: Kind) {
-    let site = Site::<Fragile>::new(kind);
+    let site = Site::<Fragile>::stable(kind, 3);
     let of_query = block_on(site.client.query(&In::Result)).unwrap_err();
     assert!(of_query.to_string().contains("cannot be serialized"), "{of_query}");
     let of_command = block_on(site.client.session().propose(&In::Result)).unwrap_err();
@@ -230,7 +225,8 @@ fn result_that_cannot_be_serialized_is_an_error(kind: Kind) {
 }
 
 fn database_that_marks_failures_stops_only_at_those(kind: Kind) {
-    let site = Site::<Fragile<MARKING_DATABASE>>::new(kind);
+    let mut site = Site::stopped(kind, 3, |_| Fragile::MarkingDatabase);
+    site.found_stable(&[1, 2, 3]);
     assert_planted(block_on(site.client.query(&In::Query)), In::Query);
     assert_unharmed(&site, 1);
     // A client would go on to a healthy node.
@@ -239,31 +235,25 @@ fn database_that_marks_failures_stops_only_at_those(kind: Kind) {
 }
 
 fn other_database_stops_one_replica(kind: Kind) {
-    let site = Site::<Fragile<RELEASED_DATABASE>>::new(kind);
+    let mut site = Site::stopped(kind, 3, |_| Fragile::ReleasedDatabase);
+    site.found(&[1, 2, 3]);
     assert_planted(block_on(site.client.query(&In::Query)), In::Query);
     eventually("one stopped replica", || (site.running() == 2).then_some(()));
     assert_eq!(block_on(site.client.query(&In::Nothing)), Ok(Echo(In::Nothing)));
 }
 
 fn corrected_program_gets_past_a_panic_in_apply(kind: Kind) {
-    match kind {
-        Kind::Nodes => correct_after_a_panic::<OF_NODES>(kind),
-        Kind::Hosts => correct_after_a_panic::<OF_HOSTS>(kind),
-    }
-}
-
-fn correct_after_a_panic<const STATE: u8>(kind: Kind) {
-    let mut site = Site::<Fragile<STATE>>::new(kind);
+    let mut site = Site::<Fragile>::stable(kind, 3);
     let leader = site.leader().clone();
     assert!(block_on(leader.propose_once(b"name", In::Apply)).is_err());
     let reason = block_on(leader.stopped()).to_string();
     assert!(reason.contains("at entry") && reason.contains("planted in Apply"), "{reason}");
-    IS_CORRECTED[usize::from(STATE)].store(true, Ordering::Relaxed);
-    IDS.into_iter().for_each(|id| site.restart(id, |_| {}));
+    site.set_machine(|_| Fragile::Corrected).set_elections(Elections::Normal);
+    (1..=3).for_each(|id| site.restart(id));
     assert_eq!(block_on(site.client.propose_once(b"name", &In::Apply)), Ok(Echo(In::Apply)));
 }
 
-on_both! {
+on_each_kind! {
     check_of_a_command_refuses_only_that_command
     query_ends_only_itself
     subscription_ends_with_an_error

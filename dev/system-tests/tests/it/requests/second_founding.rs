@@ -1,69 +1,71 @@
 //! A node has founded its cluster alone, and the nodes of another cluster dial it.
 
 use raft_rsm::raft_core::Member;
-use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, ProposeError, ServeOptions, block_on};
-use test_support::{eventually, free_members};
+use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, ProposeError, Raft, block_on};
+use test_cluster::{Elections, Kind, Site};
+use test_support::eventually;
 
 use super::departures::Count;
-use crate::teardown::shut_down_all;
+
+/// Returns a stopped site of three nodes, and one whose list has only the first of them.
+fn all_and_alone() -> [Site<Count>; 2] {
+    let [mut all, mut alone] =
+        [3, 1].map(|count| Site::stopped(Kind::Files, count, |_| Count::default()));
+    alone.set_list(Cluster::new([(NodeId(1), all.address(1))]).unwrap());
+    all.set_elections(Elections::Never);
+    alone.set_elections(Elections::Never);
+    [all, alone]
+}
+
+fn member(site: &Site<Count>, id: u64) -> Member {
+    Member::new(NodeId(id), site.address(id))
+}
+
+#[track_caller]
+fn assert_refuses_commands(node: &Raft<Count>) {
+    let refused = block_on(node.forwarding().propose(()));
+    assert!(matches!(refused, Err(ProposeError::NotAdmitted { .. })), "{refused:?}");
+}
 
 #[test]
 fn founder_refuses_commands_once_its_old_cluster_dials_it() {
-    let dir = tempfile::tempdir().unwrap();
-    let all: Cluster = free_members(3).parse().unwrap();
-    let member = |id| Member::new(NodeId(id), all.address(NodeId(id)).unwrap());
-    let alone = Cluster::new([(NodeId(1), member(1).address)]).unwrap();
-    let start = |list: &Cluster, id, folder: &str| {
-        let data = dir.path().join(folder);
-        std::fs::create_dir(&data).unwrap();
-        block_on(ServeOptions::auto(list, NodeId(id), data).serve(Count::default())).unwrap()
-    };
-    let first = start(&alone, 1, "1");
-    block_on(first.forwarding().propose(())).unwrap();
-    let others = [(2, "2"), (3, "3")].map(|(id, folder)| {
-        let raft = start(&all, id, folder);
-        block_on(first.change_membership(MembershipChange::AddVoter(member(id)))).unwrap();
-        raft
-    });
-    block_on(first.shutdown());
+    let [mut all, mut alone] = all_and_alone();
+    alone.start(1);
+    alone.propose_at(1, &());
+    for id in [2, 3] {
+        all.start(id);
+        let change = MembershipChange::AddVoter(member(&all, id));
+        block_on(alone.nodes[&1].change_membership(change)).unwrap();
+    }
+    alone.wipe(1);
 
-    let wiped = start(&alone, 1, "empty");
+    alone.start(1);
+    let wiped = &alone.nodes[&1];
     eventually("the claim", || wiped.status().waits_for.filter(|it| it.contains("founded")));
-    let refused = block_on(wiped.forwarding().propose(()));
-    assert!(matches!(refused, Err(ProposeError::NotAdmitted { .. })), "{refused:?}");
+    assert_refuses_commands(wiped);
     assert!(block_on(wiped.open_session()).is_err());
-    shut_down_all(others.iter().chain([&wiped]));
 }
 
 #[test]
 fn founder_serves_again_once_the_mistaken_nodes_have_joined() {
-    let dir = tempfile::tempdir().unwrap();
-    let all: Cluster = free_members(3).parse().unwrap();
-    let member = |id| Member::new(NodeId(id), all.address(NodeId(id)).unwrap());
-    let alone = Cluster::new([(NodeId(1), member(1).address)]).unwrap();
-    let start = |list: &Cluster, id, begin| {
-        let data = dir.path().join(format!("{id}-{begin:?}"));
-        block_on(ServeOptions::new(list, NodeId(id), data, begin).serve(Count::default())).unwrap()
-    };
-    let first = start(&alone, 1, Begin::Anew);
-    block_on(first.forwarding().propose(())).unwrap();
+    let [mut all, mut alone] = all_and_alone();
+    alone.begin(1, Begin::Anew);
+    alone.propose_at(1, &());
+    let first = &alone.nodes[&1];
     // The message names the lowest id, so this order shows that both claims have arrived.
     for id in [3, 2] {
-        let mistaken = start(&all, id, Begin::Anew);
+        all.begin(id, Begin::Anew);
         let names_it = |text: &String| text.contains(&format!("node {id} of cluster"));
         let text = eventually("the claim", || first.status().waits_for.filter(names_it));
         assert!(text.contains("--init by mistake"), "{text}");
-        block_on(mistaken.shutdown());
+        all.wipe(id);
     }
 
-    let others = [2, 3].map(|id| {
-        let refused = block_on(first.forwarding().propose(()));
-        assert!(matches!(refused, Err(ProposeError::NotAdmitted { .. })), "{refused:?}");
-        let raft = start(&all, id, Begin::Join);
-        block_on(first.change_membership(MembershipChange::AddLearner(member(id)))).unwrap();
-        raft
-    });
-    eventually("the end of the claim", || first.status().waits_for.is_none().then_some(()));
+    for id in [2, 3] {
+        assert_refuses_commands(first);
+        all.begin(id, Begin::Join);
+        block_on(first.change_membership(MembershipChange::AddLearner(member(&all, id)))).unwrap();
+    }
+    alone.wait_for(&[1], |status| status.waits_for.is_none());
     assert_eq!(block_on(first.forwarding().propose(())), Ok(2));
-    shut_down_all(others.iter().chain([&first]));
 }

@@ -2,6 +2,7 @@
 //! returns with a corrected program.
 
 use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,15 +12,14 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::Recovery;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::{
-    Admission, Authorization, Begin, Context, Database, NodeId, Options, Reader, ServeOptions,
-    SnapshotView, StateMachine, block_on,
+    Admission, Authorization, Begin, Context, Database, NodeId, Reader, ServeOptions, SnapshotView,
+    StateMachine, block_on, with_causes,
 };
+use test_cluster::{Kind, Site, on_each_kind};
 use test_support::{eventually, free_members};
 
-use super::site::{IDS, Kind, Site, on_both};
-
 /// The replica whose machine panics.
-const VICTIM: NodeId = IDS[2];
+const VICTIM: u64 = 3;
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum In {
@@ -173,10 +173,6 @@ impl Database<(), ()> for Trapped {
     }
 }
 
-fn check_often(options: &mut Options) {
-    options.divergence_check_entries = 2;
-}
-
 /// Returns a site whose log has a migration and a command, and the trap of its victim.
 fn site(kind: Kind, has_database: bool) -> (Site<Trapped>, Trap) {
     let trap = Trap::default();
@@ -186,19 +182,27 @@ fn site(kind: Kind, has_database: bool) -> (Site<Trapped>, Trap) {
         trap.pass(In::Factory);
         Trapped { trap, has_database }
     };
-    let site = Site::of(kind, check_often, Arc::new(make));
+    let mut site = Site::stopped(kind, 3, make);
+    site.set_options(|options| options.divergence_check_entries = 2).found(&[1, 2, 3]);
     block_on(site.client.session().propose(&())).unwrap();
-    eventually("the version", || (site.replicas[&VICTIM].status().version == 2).then_some(()));
+    site.wait_for(&[VICTIM], |status| status.version == 2);
     (site, trap)
+}
+
+/// Returns why the victim has not started.
+fn try_restart(site: &mut Site<Trapped>) -> Result<(), String> {
+    site.stop(VICTIM);
+    let started = catch_unwind(AssertUnwindSafe(|| site.try_start(VICTIM)));
+    started.map_err(|_| "the start has panicked")?.map_err(|error| with_causes(&error))?;
+    if site.nodes.contains_key(&VICTIM) { Ok(()) } else { Err(site.problem(VICTIM)) }
 }
 
 /// Restarts the victim with each panic in turn, and then without it.
 fn stops_only_the_victim(site: &mut Site<Trapped>, trap: &Trap, places: &[In]) {
     for &place in places {
         trap.set(Some(place));
-        let started = site.try_restart(VICTIM, check_often);
-        let problem = started.err().unwrap_or_else(|| {
-            let victim = &site.replicas[&VICTIM];
+        let problem = try_restart(site).err().unwrap_or_else(|| {
+            let victim = &site.nodes[&VICTIM];
             eventually(&format!("the panic in {place:?}"), || {
                 block_on(site.client.session().propose(&())).unwrap();
                 let _ = block_on(victim.query(()));
@@ -212,8 +216,8 @@ fn stops_only_the_victim(site: &mut Site<Trapped>, trap: &Trap, places: &[In]) {
         assert!(problem.contains("panicked"), "{place:?}: {problem}");
         block_on(site.client.session().propose(&())).unwrap();
         trap.set(None);
-        site.restart(VICTIM, check_often);
-        eventually("an answer", || block_on(site.replicas[&VICTIM].query(())).ok());
+        site.restart(VICTIM);
+        eventually("an answer", || block_on(site.nodes[&VICTIM].query(())).ok());
         assert_eq!(site.running(), 3, "{place:?}");
     }
 }
@@ -233,7 +237,7 @@ fn panic_at_an_entry_stops_that_replica(kind: Kind) {
 fn panic_at_a_snapshot_stops_that_replica(kind: Kind) {
     let (mut site, trap) = site(kind, false);
     stops_only_the_victim(&mut site, &trap, &[In::Snapshot, In::View]);
-    block_on(site.replicas[&VICTIM].snapshot()).unwrap();
+    block_on(site.nodes[&VICTIM].snapshot()).unwrap();
     stops_only_the_victim(&mut site, &trap, &[In::Restore]);
 }
 
@@ -245,9 +249,8 @@ fn panic_of_a_database_stops_that_replica(kind: Kind) {
 
 fn panic_after_a_recovery_stops_that_replica(kind: Kind) {
     let (site, trap) = site(kind, false);
-    let dir = tempfile::tempdir().unwrap();
-    let backup = dir.path().join("backup");
-    block_on(site.client.back_up(VICTIM, &backup, |_, _| ())).unwrap();
+    let backup = site.path("backup");
+    block_on(site.client.back_up(NodeId(VICTIM), &backup, |_, _| ())).unwrap();
     trap.set(Some(In::Recovered));
     let problem = if let Some(host) = site.hosts.get(&VICTIM) {
         let restored = GroupId(2);
@@ -268,10 +271,11 @@ fn panic_after_a_recovery_stops_that_replica(kind: Kind) {
     assert_eq!(site.running(), 3);
 }
 
-on_both! {
-    panic_at_the_start_fails_that_start
-    panic_at_an_entry_stops_that_replica
+on_each_kind! {
     panic_at_a_snapshot_stops_that_replica
     panic_of_a_database_stops_that_replica
     panic_after_a_recovery_stops_that_replica
+    ; except on own storage:
+    panic_at_the_start_fails_that_start
+    panic_at_an_entry_stops_that_replica
 }

@@ -3,9 +3,6 @@
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::io::{self, Read};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use futures::StreamExt;
 use raft_rsm::testing::TestCluster;
@@ -15,17 +12,18 @@ use raft_rsm::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use test_support::eventually;
+use test_cluster::{Kind, Site, on_each_kind};
+use test_support::{TIME_LIMIT, eventually};
 
-use super::site::{Kind, Site, on_both};
 use crate::logs::{count_lines, record_logs};
 
-on_both! {
+on_each_kind! {
     changed_request_is_refused_before_the_log
     unfit_result_is_refused_between_processes
-    leader_returns_an_unfit_response_and_warns_once
     wrapped_map_counts_as_equal_in_any_order
     refused_snapshot_keeps_the_log_for_a_corrected_program
+    ; except on own storage:
+    leader_returns_an_unfit_response_and_warns_once
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -126,14 +124,14 @@ fn refused<T: Debug, E: Debug>(call: impl Future<Output = Result<T, E>>) -> E {
 }
 
 fn changed_request_is_refused_before_the_log(kind: Kind) {
-    let site = Site::<Documents>::new(kind);
+    let site = Site::<Documents>::stable(kind, 3);
     for request in [|| Message::Deposit, || Message::Bare(json!(1))] {
         refused(site.client.propose(&request()));
         refused(site.client.propose_once(b"name", &request()));
         refused(site.client.session().propose(&request()));
         refused(site.client.query(&request()));
         refused(async { site.client.subscribe(&request()).next().await.unwrap() });
-        for raft in site.replicas.values() {
+        for raft in site.nodes.values() {
             assert!(!refused(raft.propose(request())).may_take_effect());
             assert!(!refused(raft.forwarding().propose(request())).may_take_effect());
             refused(async { raft.subscribe(&request()).next().await.unwrap() });
@@ -142,7 +140,7 @@ fn changed_request_is_refused_before_the_log(kind: Kind) {
 }
 
 fn unfit_result_is_refused_between_processes(kind: Kind) {
-    let site = Site::<Documents>::new(kind);
+    let site = Site::<Documents>::stable(kind, 3);
     for request in [|| Message::WantDeposit, || Message::WantBare] {
         refused(site.client.propose(&request()));
         refused(site.client.query(&request()));
@@ -158,8 +156,8 @@ fn unfit_result_is_refused_between_processes(kind: Kind) {
 
 fn leader_returns_an_unfit_response_and_warns_once(kind: Kind) {
     record_logs();
-    let site = Site::<Documents>::new(kind);
-    let on_host = !site.hosts.is_empty();
+    let site = Site::<Documents>::stable(kind, 3);
+    let on_host = kind == Kind::Hosts;
     let leader = site.leader().forwarding();
     let session = block_on(leader.open_session()).unwrap();
     let sparse = || Message::WantSparse { on_host };
@@ -177,36 +175,33 @@ fn leader_returns_an_unfit_response_and_warns_once(kind: Kind) {
 }
 
 fn wrapped_map_counts_as_equal_in_any_order(kind: Kind) {
-    let site = Site::<Documents>::with(kind, |options| options.divergence_check_entries = 1);
+    let mut site = Site::stopped(kind, 3, |_| Documents::default());
+    site.set_options(|options| options.divergence_check_entries = 1).found_stable(&[1, 2, 3]);
     let echo = || Message::Echo(SelfDescribing::new((0..20).map(|key| (key, key)).collect()));
-    for raft in site.replicas.values().cycle().take(9) {
+    for raft in site.nodes.values().cycle().take(9) {
         assert_eq!(block_on(raft.forwarding().propose_once(b"name", echo())), Ok(echo()));
     }
-    assert!(site.replicas.values().all(|raft| raft.status().diverged.is_none()));
+    assert!(site.nodes.values().all(|raft| raft.status().diverged.is_none()));
 }
 
 fn refused_snapshot_keeps_the_log_for_a_corrected_program(kind: Kind) {
-    let corrected = Arc::new(AtomicBool::new(false));
-    let is_corrected = Arc::clone(&corrected);
-    let make =
-        move |_| Documents { all: Vec::new(), is_corrected: is_corrected.load(Ordering::Relaxed) };
-    let mut site = Site::of(kind, |_| {}, Arc::new(make));
-    let id = NodeId(1);
+    let mut site = Site::<Documents>::stable(kind, 3);
+    let id = site.follower_ids()[0];
     let wait_for_count = |site: &Site<Documents>, count| {
         let answer =
-            eventually("an answer", || block_on(site.replicas[&id].query(Message::Count(0))).ok());
+            eventually("an answer", || block_on(site.nodes[&id].query(Message::Count(0))).ok());
         assert_eq!(answer, Message::Count(count));
     };
     let snapshot_after = |command, count| {
         block_on(site.client.session().propose(&command)).unwrap();
         wait_for_count(&site, count);
-        site.client.snapshot(id, Duration::from_secs(60))
+        site.client.snapshot(NodeId(id), TIME_LIMIT)
     };
-    let refusal = || block_on(site.client.status(id)).unwrap().snapshot_refusal;
+    let refusal = || block_on(site.client.status(NodeId(id))).unwrap().snapshot_refusal;
 
     let error = refused(snapshot_after(store(), 1));
     assert!(matches!(error, ClientError::NotAdmitted { .. }));
-    assert_eq!(block_on(site.replicas[&id].snapshot()), Err(SnapshotError::Refused));
+    assert_eq!(block_on(site.nodes[&id].snapshot()), Err(SnapshotError::Refused));
     let reported = eventually("the refusal in the status", refusal);
     assert!(reported.state_type.contains("Value") && reported.room_bytes.is_some(), "{reported}");
     if let Some(host) = site.hosts.get(&id) {
@@ -216,13 +211,13 @@ fn refused_snapshot_keeps_the_log_for_a_corrected_program(kind: Kind) {
     let older = block_on(snapshot_after(Message::Clear, 0)).unwrap();
     eventually("the end of the refusal", || refusal().is_none().then_some(()));
     refused(snapshot_after(store(), 1));
-    assert_eq!(site.replicas[&id].status().snapshot, Some(older));
+    assert_eq!(site.nodes[&id].status().snapshot, Some(older));
 
-    corrected.store(true, Ordering::Relaxed);
+    site.set_machine(|_| Documents { all: Vec::new(), is_corrected: true });
     for _ in 0..2 {
-        site.restart(id, |_| {});
+        site.restart(id);
         wait_for_count(&site, 1);
-        assert!(block_on(site.replicas[&id].snapshot()).unwrap() > older);
+        assert!(block_on(site.nodes[&id].snapshot()).unwrap() > older);
     }
 }
 

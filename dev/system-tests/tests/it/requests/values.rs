@@ -7,9 +7,8 @@ use std::io::{self, Read};
 use quickcheck::{Arbitrary, Gen};
 use raft_rsm::{ClientError, Context, SnapshotView, StateMachine, block_on};
 use serde::{Deserialize, Serialize};
+use test_cluster::{Kind, Site, on_each_kind};
 use test_support::eventually;
-
-use super::site::{Kind, Site, on_both};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Rich {
@@ -85,7 +84,7 @@ impl StateMachine for Latest {
 }
 
 fn value_arrives_once_by_each_way(kind: Kind) {
-    let site = Site::<Latest>::new(kind);
+    let site = Site::<Latest>::stable(kind, 3);
     eventually("the version of the library", || {
         (site.leader().status().library_version > 0).then_some(())
     });
@@ -112,7 +111,8 @@ fn value_arrives_once_by_each_way(kind: Kind) {
 }
 
 fn map_is_applied_while_the_version_is_held_back(kind: Kind) {
-    let site = Site::<Latest>::with(kind, |options| options.version_max = 1);
+    let mut site = Site::stopped(kind, 3, |_| Latest::default());
+    site.set_options(|options| options.version_max = 1).found(&[1, 2, 3]);
     eventually("the version of the machine", || {
         (site.leader().status().version == 1).then_some(())
     });
@@ -128,7 +128,7 @@ fn assert_names<T>(result: Result<T, impl Display>, limit: &str) {
 }
 
 fn request_beyond_a_limit_names_it(kind: Kind) {
-    let site = Site::<Latest>::new(kind);
+    let site = Site::<Latest>::stable(kind, 3);
     let nested = |levels| (0..levels).fold(Rich::Nothing, |inner, _| Rich::Not(Box::new(inner)));
     // A value may take 32 MiB more than its encoding, which has one byte for each item.
     let many = || Rich::List(vec![Rich::Nothing; (34 << 20) / size_of::<Rich>()]);
@@ -147,8 +147,9 @@ fn request_beyond_a_limit_names_it(kind: Kind) {
     assert_eq!(block_on(site.client.session().propose(&Rich::Nothing)), Ok(2));
 }
 
-on_both! {
+on_each_kind! {
     value_arrives_once_by_each_way
-    request_beyond_a_limit_names_it
     map_is_applied_while_the_version_is_held_back
+    ; except on own storage:
+    request_beyond_a_limit_names_it
 }

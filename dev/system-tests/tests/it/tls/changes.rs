@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use raft_rsm::{NodeId, block_on};
+use test_support::wait_until;
 
-use super::harness::{Authority, Harness, Load, Sockets, certificate, eventually, expiring};
+use super::authority::{Authority, certificate, expiring};
+use super::load::Load;
+use super::secured::Secured;
+use crate::sockets::{Sockets, on_both_transports};
 
 on_both_transports! {
     two_rotations_under_load_fail_no_request
@@ -21,14 +25,14 @@ on_both_transports! {
 
 /// Each rotation replaces the authority, and all certificates and keys.
 fn two_rotations_under_load_fail_no_request(sockets: Sockets) {
-    let mut harness = Harness::new(sockets, 0, 3);
+    let mut site = Secured::new(sockets, 0, 3);
     let owners = ["node/1", "node/2", "node/3", "write"];
-    let all = owners.map(|owner| harness.tls(owner));
-    (1..=3).zip(&all).for_each(|(id, tls)| harness.start(id, tls.clone()));
-    let client = harness.client(all[3].clone());
+    let all = owners.map(|owner| site.tls(owner));
+    site.found_with(all[..3].iter().cloned().map(Some).collect());
+    let client = site.client(all[3].clone());
     let load = Load::start(&client);
     for name in ["second", "third"] {
-        let old = std::mem::replace(&mut harness.authority, Authority::new(name));
+        let old = std::mem::replace(&mut site.authority, Authority::new(name));
         let change_each = |change: &dyn Fn(&str)| {
             for (owner, tls) in owners.iter().zip(&all) {
                 change(owner);
@@ -37,100 +41,98 @@ fn two_rotations_under_load_fail_no_request(sockets: Sockets) {
             }
         };
         let trust = |pem: &str| {
-            change_each(&|owner| fs::write(harness.folder(owner).join("ca.crt"), pem).unwrap())
+            change_each(&|owner| fs::write(site.folder(owner).join("ca.crt"), pem).unwrap())
         };
-        trust(&(old.0.pem() + &harness.authority.0.pem()));
-        let connects = |id| harness.nodes[&id].metrics().transport.unwrap().connects;
+        trust(&(old.0.pem() + &site.authority.0.pem()));
+        let connects = |id| site.nodes[&id].metrics().transport.unwrap().connects;
         let before = [1, 2, 3].map(connects);
-        change_each(&|owner| drop(harness.tls(owner)));
-        eventually("new links", || {
+        change_each(&|owner| drop(site.tls(owner)));
+        wait_until("new links", || {
             (1..).zip(before).all(|(id, before)| connects(id) >= before + 2)
         });
-        trust(&harness.authority.0.pem());
+        trust(&site.authority.0.pem());
     }
     // A connection that had kept an old certificate would end within this time.
     std::thread::sleep(Duration::from_secs(4));
     load.advances();
     assert_eq!(Ok(load.stop()), block_on(client.query(&())));
-    assert!((1..=3).all(|id| harness.status(id).reloads == 6));
+    assert!((1..=3).all(|id| site.status(id).reloads == 6));
 }
 
 fn move_from_plain_under_load_fails_no_request(sockets: Sockets) {
-    let mut harness = Harness::new(sockets, 0, 3);
-    (1..=3).for_each(|id| harness.start(id, None));
-    assert_eq!(harness.nodes[&1].status().tls, None);
-    let restart_all = |harness: &mut Harness, load: &Load, accepts_plain| {
+    let mut site = Secured::new(sockets, 0, 3);
+    site.found_with(vec![None; 3]);
+    assert_eq!(site.nodes[&1].status().tls, None);
+    let restart_all = |site: &mut Secured, load: &Load, accepts_plain| {
         for id in 1..=3 {
-            harness.start(id, harness.tls(&format!("node/{id}")).accept_plain(accepts_plain));
-            eventually("the node follows", || harness.nodes[&id].status().leader.is_some());
-            assert_eq!(harness.status(id).accepts_plain, accepts_plain);
+            site.start_with(id, site.tls(&format!("node/{id}")).accept_plain(accepts_plain));
+            site.wait_for_voters(&[id]);
+            assert_eq!(site.status(id).accepts_plain, accepts_plain);
             load.advances();
         }
     };
-    let plain = Load::start(&harness.client(None));
-    restart_all(&mut harness, &plain, true);
-    assert!((1..=3).any(|id| harness.status(id).plain_connections > 0));
+    let plain = Load::start(&site.client(None));
+    restart_all(&mut site, &plain, true);
+    assert!((1..=3).any(|id| site.status(id).plain_connections > 0));
 
-    let client = harness.client(harness.tls("write"));
+    let client = site.client(site.tls("write"));
     let secure = Load::start(&client);
     let before = plain.stop();
-    eventually("no plain connection", || {
-        (1..=3).all(|id| harness.status(id).plain_connections == 0)
-    });
-    restart_all(&mut harness, &secure, false);
+    wait_until("no plain connection", || (1..=3).all(|id| site.status(id).plain_connections == 0));
+    restart_all(&mut site, &secure, false);
     assert_eq!(Ok(before + secure.stop()), block_on(client.query(&())));
 }
 
 fn revocation_ends_connection_of_client(sockets: Sockets) {
-    let harness = Harness::new(sockets, 1, 1);
+    let site = Secured::new(sockets, 1, 1);
     let mut stolen = certificate("raft://test/write/carol");
     stolen.serial_number = Some(7.into());
-    let client = harness.client(harness.tls_with("carol", &stolen));
+    let client = site.client(site.tls_with("carol", &stolen));
     block_on(client.query(&())).unwrap();
-    harness.authority.revoke(&harness.folder("node/1"), 7);
-    eventually("the refusal", || {
+    site.authority.revoke(&site.folder("node/1"), 7);
+    wait_until("the refusal", || {
         block_on(client.status(NodeId(1))).is_err_and(|error| error.to_string().contains("revoked"))
     });
-    harness.has_refused("revoked", r#"the certificate of the client "carol" is revoked"#);
-    harness.serves();
+    site.has_refused("revoked", r#"the certificate of the client "carol" is revoked"#);
+    site.serves();
 }
 
 fn revocation_ends_connections_of_node(sockets: Sockets) {
-    let mut harness = Harness::new(sockets, 2, 3);
+    let mut site = Secured::new(sockets, 2, 3);
     let mut stolen = certificate("raft://test/node/3");
     stolen.serial_number = Some(7.into());
-    harness.start(3, harness.tls_with("node/3", &stolen));
-    eventually("node 3 takes part", || harness.nodes[&3].status().applied.0 > 0);
+    site.start_with(3, site.tls_with("node/3", &stolen));
+    wait_until("node 3 takes part", || site.nodes[&3].status().applied.0 > 0);
     for folder in ["node/1", "node/2"] {
-        harness.authority.revoke(&harness.folder(folder), 7);
+        site.authority.revoke(&site.folder(folder), 7);
     }
-    harness.has_refused("revoked", "the certificate of node 3 is revoked");
-    eventually("node 3 is cut off", || harness.nodes[&3].status().leader.is_none());
-    harness.serves();
+    site.has_refused("revoked", "the certificate of node 3 is revoked");
+    wait_until("node 3 is cut off", || site.nodes[&3].status().leader.is_none());
+    site.serves();
 }
 
 fn expiry_ends_connection_and_resumption(sockets: Sockets) {
-    let harness = Harness::new(sockets, 1, 1);
+    let site = Secured::new(sockets, 1, 1);
     // On a slow machine, the first certificate can expire before its first use.
     let lives = [1, 4, 16]
         .into_iter()
         .map(|seconds| expiring(certificate("raft://test/read/dave"), seconds));
-    let mut clients = lives.map(|params| harness.client(harness.tls_with("dave", &params)));
+    let mut clients = lives.map(|params| site.client(site.tls_with("dave", &params)));
     let client = clients.find(|client| block_on(client.status(NodeId(1))).is_ok()).unwrap();
-    eventually("the refusal", || {
+    wait_until("the refusal", || {
         block_on(client.status(NodeId(1))).is_err_and(|error| error.to_string().contains("expired"))
     });
-    harness.has_refused("expired", r#"the certificate of the client "dave" has expired"#);
-    assert!(harness.status(1).resumed > 0);
+    site.has_refused("expired", r#"the certificate of the client "dave" has expired"#);
+    assert!(site.status(1).resumed > 0);
 }
 
 fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
-    let harness = Harness::new(sockets, 1, 1);
-    fs::write(harness.folder("node/1").join("tls.key"), "").unwrap();
-    eventually("the error", || {
-        harness.status(1).reload_error.is_some_and(|error| error.contains("tls.key"))
+    let site = Secured::new(sockets, 1, 1);
+    fs::write(site.folder("node/1").join("tls.key"), "").unwrap();
+    wait_until("the error", || {
+        site.status(1).reload_error.is_some_and(|error| error.contains("tls.key"))
     });
-    harness.serves();
+    site.serves();
 
     let mut nameless = certificate("raft://test/node/1");
     nameless.subject_alt_names.remove(0);
@@ -140,42 +142,42 @@ fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
         (expiring(certificate("raft://test/node/1"), -60), "has expired"),
         (certificate("raft://test/node/2"), "of node 2"),
     ] {
-        harness.tls_with("node/1", &bad);
-        eventually(problem, || {
-            harness.status(1).reload_error.is_some_and(|error| error.contains(problem))
+        site.tls_with("node/1", &bad);
+        wait_until(problem, || {
+            site.status(1).reload_error.is_some_and(|error| error.contains(problem))
         });
-        harness.serves();
+        site.serves();
     }
 
     let renewed = expiring(certificate("raft://test/node/1"), 3600);
-    harness.tls_with("node/1", &renewed);
-    eventually("the reload", || harness.status(1).reload_error.is_none());
+    site.tls_with("node/1", &renewed);
+    wait_until("the reload", || site.status(1).reload_error.is_none());
     assert_eq!(
-        Ok(harness.status(1).expires_at_seconds),
+        Ok(site.status(1).expires_at_seconds),
         renewed.not_after.unix_timestamp().try_into()
     );
 }
 
 fn resumed_session_carries_long_frames(sockets: Sockets) {
-    let harness = Harness::new(sockets, 1, 1);
-    let tls = harness.tls("write");
+    let site = Secured::new(sockets, 1, 1);
+    let tls = site.tls("write");
     for (resumed, numbers) in (0..).zip([1, 5_000, 150_000]) {
         let text: String = (0..numbers).map(|number| number.to_string()).collect();
-        assert_eq!(block_on(harness.client(tls.clone()).propose(&text)), Ok(text));
-        assert_eq!(harness.status(1).resumed, resumed);
+        assert_eq!(block_on(site.client(tls.clone()).propose(&text)), Ok(text));
+        assert_eq!(site.status(1).resumed, resumed);
     }
 }
 
 /// These commands are long, so the leader writes each one as a separate slice, without a copy.
 fn followers_get_many_long_commands(sockets: Sockets) {
-    let harness = Harness::new(sockets, 3, 3);
-    harness.serves();
-    let client = harness.client(harness.tls("write"));
+    let site = Secured::stable(sockets, 3);
+    site.serves();
+    let client = site.client(site.tls("write"));
     let texts: Vec<String> = (0..200).map(|number| format!("{number:5}").repeat(1000)).collect();
     let answers = block_on(try_join_all(texts.iter().map(|text| client.propose(text))));
     assert!(answers.unwrap() == texts);
-    for node in harness.nodes.values() {
-        eventually("all commands", || block_on(node.query(())).is_ok_and(|count| count > 200));
+    for node in site.nodes.values() {
+        wait_until("all commands", || block_on(node.query(())).is_ok_and(|count| count > 200));
         assert_eq!(node.metrics().transport.unwrap().bad_frames, 0);
     }
 }

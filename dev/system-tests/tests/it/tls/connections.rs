@@ -13,8 +13,11 @@ use raft_rsm::{LogIndex, NodeId, Transport};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use test_support::{TIME_LIMIT, wait_until};
 
-use super::harness::{Harness, PATIENCE, Sockets, certificate, eventually};
+use super::authority::certificate;
+use super::secured::Secured;
+use crate::sockets::{Sockets, on_both_transports};
 use crate::transport_tcp::options;
 
 on_both_transports! {
@@ -31,18 +34,18 @@ fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
 
 /// Connects to node 1 as a client, with the certificate in `folder`.
 fn connect(
-    harness: &Harness,
+    site: &Secured,
     folder: Option<&str>,
 ) -> std::io::Result<StreamOwned<ClientConnection, TcpStream>> {
     let mut roots = RootCertStore::empty();
-    roots.add(harness.authority.0.der().clone()).unwrap();
+    roots.add(site.authority.0.der().clone()).unwrap();
     #[allow(deprecated, reason = "the node uses ring too")]
     let config =
         ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);
-    let config = match folder.map(|folder| harness.folder(folder)) {
+    let config = match folder.map(|folder| site.folder(folder)) {
         Some(dir) => {
             let chain = vec![CertificateDer::from_pem_file(dir.join("tls.crt")).unwrap()];
             config
@@ -54,8 +57,8 @@ fn connect(
         }
         None => config.with_no_client_auth(),
     };
-    let socket = TcpStream::connect(harness.cluster.address(NodeId(1)).unwrap()).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    let socket = TcpStream::connect(site.address(1)).unwrap();
+    socket.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     let mut stream = StreamOwned::new(
         ClientConnection::new(config.into(), "127.0.0.1".try_into().unwrap()).unwrap(),
         socket,
@@ -69,42 +72,42 @@ fn connect(
 
 /// A client with a stolen certificate may ignore the node's request to close the connection.
 fn node_cuts_off_revoked_client_that_stays(sockets: Sockets) {
-    let harness = Harness::new(sockets, 1, 1);
+    let site = Secured::new(sockets, 1, 1);
     let mut stolen = certificate("raft://test/write");
     stolen.serial_number = Some(7.into());
-    harness.tls_with("stolen", &stolen);
-    let mut stream = connect(&harness, Some("stolen")).unwrap();
-    harness.authority.revoke(&harness.folder("node/1"), 7);
-    eventually("the reload", || harness.status(1).reloads > 0);
+    site.tls_with("stolen", &stolen);
+    let mut stream = connect(&site, Some("stolen")).unwrap();
+    site.authority.revoke(&site.folder("node/1"), 7);
+    wait_until("the reload", || site.status(1).reloads > 0);
     // The client sends a request four seconds after the reload. A slow machine only adds to this time.
     for _ in 0..4 {
         let _ = stream.write_all(&frame(6, &[]));
         std::thread::sleep(std::time::Duration::from_secs(1));
     }
     let _ = stream.write_all(&frame(4, &[&[0; 8][..], &[1, 3]].concat()));
-    eventually("the end of the connection", || {
+    wait_until("the end of the connection", || {
         stream.write_all(&frame(6, &[])).and_then(|()| stream.flush()).is_err()
     });
-    assert_eq!(harness.nodes[&1].metrics().transport.unwrap().requests, 0);
-    assert_eq!(harness.status(1).refused["revoked"], 1);
+    assert_eq!(site.nodes[&1].metrics().transport.unwrap().requests, 0);
+    assert_eq!(site.status(1).refused["revoked"], 1);
 }
 
 fn client_without_certificate_is_refused(sockets: Sockets) {
-    let harness = Harness::new(sockets, 1, 1);
-    assert!(connect(&harness, None).is_err());
-    harness.has_refused("identity", "the other side has no certificate");
+    let site = Secured::new(sockets, 1, 1);
+    assert!(connect(&site, None).is_err());
+    site.has_refused("identity", "the other side has no certificate");
 }
 
 fn certificate_marked_as_authority_is_refused(sockets: Sockets) {
-    let harness = Harness::new(sockets, 1, 1);
+    let site = Secured::new(sockets, 1, 1);
     let mut marked = certificate("raft://test/write");
     marked.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    harness.authority.issue(&harness.folder("marked"), &marked);
-    let error = Tls::open(harness.folder("marked")).unwrap_err().to_string();
+    site.authority.issue(&site.folder("marked"), &marked);
+    let error = Tls::open(site.folder("marked")).unwrap_err().to_string();
     assert!(error.contains("lacks CA:FALSE"), "{error}");
-    assert!(connect(&harness, Some("marked")).is_err());
-    harness.has_refused("authority", "is marked as an authority");
-    harness.serves();
+    assert!(connect(&site, Some("marked")).is_err());
+    site.has_refused("authority", "is marked as an authority");
+    site.serves();
 }
 
 #[derive(Default)]
@@ -130,11 +133,11 @@ impl Service for Seen {
 /// Followers start an election when the connection of their leader closes.
 #[test]
 fn new_certificate_renews_links_without_loss() {
-    let harness = Harness::new(Sockets::Std, 0, 1);
+    let site = Secured::new(Sockets::Std, 0, 1);
     let seen = Arc::new(Seen::default());
     let nodes = [1, 2].map(|id| {
         let options = options(NodeId(id), "127.0.0.1:0");
-        let tls = harness.tls(&format!("node/{id}"));
+        let tls = site.tls(&format!("node/{id}"));
         TcpTransport::bind_with_tls(options, tls, Arc::new(ThreadRuntime::new())).unwrap()
     });
     let peers: Vec<_> = (1..)
@@ -146,12 +149,12 @@ fn new_certificate_renews_links_without_loss() {
         node.start(seen.clone(), seen.clone());
     }
     let has_connects = |count| nodes.iter().all(|node| node.counters().connects >= count);
-    eventually("the first connections", || has_connects(1));
-    harness.tls("node/1");
+    wait_until("the first connections", || has_connects(1));
+    site.tls("node/1");
     let from = NodeId(1);
     let to = NodeId(2);
     let mut sent = 0;
-    eventually("new connections", || {
+    wait_until("new connections", || {
         for _ in 0..1000 {
             nodes[0].send(Packet::Checksum(Checksum {
                 from,
@@ -164,7 +167,7 @@ fn new_certificate_renews_links_without_loss() {
         }
         has_connects(2)
     });
-    eventually("all packets", || {
+    wait_until("all packets", || {
         seen.packets.load(Relaxed) + nodes[0].counters().dropped_full == sent
     });
     assert_eq!(seen.disconnections.load(Relaxed), 0);

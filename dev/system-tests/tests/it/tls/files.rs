@@ -6,42 +6,38 @@ use std::{fs, io};
 use raft_rsm::transport::Tls;
 use raft_rsm::{NodeId, block_on};
 
-use super::harness::{Authority, Harness, Sockets, certificate, generate_key};
+use super::authority::{Authority, certificate, generate_key};
+use super::secured::Secured;
+use crate::sockets::Sockets;
 
 #[test]
 fn files_from_an_editor_are_read() {
-    let harness = Harness::new(Sockets::Std, 1, 1);
-    harness.tls("read");
+    let site = Secured::new(Sockets::Std, 1, 1);
+    site.tls("read");
     let edited = |pem: &str| format!("\u{feff}{}\r\n", pem.replace('\n', " \r\n  "));
     for (name, before) in [
         ("tls.crt", String::new()),
         ("tls.key", String::new()),
         ("ca.crt", edited(&Authority::new("other").0.pem())),
     ] {
-        let path = harness.folder("read").join(name);
+        let path = site.folder("read").join(name);
         fs::write(&path, before + edited(&fs::read_to_string(&path).unwrap()).trim_end()).unwrap();
     }
-    assert_eq!(
-        block_on(harness.client(Tls::open(harness.folder("read")).unwrap()).query(&())),
-        Ok(0)
-    );
+    assert_eq!(block_on(site.client(Tls::open(site.folder("read")).unwrap()).query(&())), Ok(0));
 }
 
 /// `cat` joins two files in one line if the first one lacks its last line end.
 #[test]
 fn joined_files_keep_all_their_items() {
-    let harness = Harness::new(Sockets::Std, 1, 1);
-    harness.tls("read");
+    let site = Secured::new(Sockets::Std, 1, 1);
+    site.tls("read");
     let joined = format!(
         "subject=CN = other\n{}{}\n\n",
         Authority::new("other").0.pem().trim_end(),
-        harness.authority.0.pem()
+        site.authority.0.pem()
     );
-    fs::write(harness.folder("read").join("ca.crt"), joined).unwrap();
-    assert_eq!(
-        block_on(harness.client(Tls::open(harness.folder("read")).unwrap()).query(&())),
-        Ok(0)
-    );
+    fs::write(site.folder("read").join("ca.crt"), joined).unwrap();
+    assert_eq!(block_on(site.client(Tls::open(site.folder("read")).unwrap()).query(&())), Ok(0));
 }
 
 #[test]
@@ -55,18 +51,18 @@ fn revocation_applies_in_spite_of_missing_key() {
 }
 
 fn revocation_applies_after(break_key: fn(PathBuf) -> io::Result<()>) {
-    let mut harness = Harness::new(Sockets::Std, 0, 1);
-    let tls = harness.tls("node/1");
-    harness.start(1, tls.clone());
+    let mut site = Secured::new(Sockets::Std, 0, 1);
+    let tls = site.tls("node/1");
+    site.start_with(1, tls.clone());
     let mut stolen = certificate("raft://test/write");
     stolen.serial_number = Some(7.into());
-    let client = harness.client(harness.tls_with("stolen", &stolen));
-    break_key(harness.folder("node/1").join("tls.key")).unwrap();
-    harness.authority.revoke(&harness.folder("node/1"), 7);
+    let client = site.client(site.tls_with("stolen", &stolen));
+    break_key(site.folder("node/1").join("tls.key")).unwrap();
+    site.authority.revoke(&site.folder("node/1"), 7);
     assert!(tls.reload().unwrap_err().to_string().contains("tls.key"));
     let error = block_on(client.status(NodeId(1))).unwrap_err().to_string();
     assert!(error.contains("revoked"), "{error}");
-    harness.serves();
+    site.serves();
 }
 
 /// A named pipe gives the first read another key, and lets the test replace the file during this read.
@@ -75,9 +71,9 @@ fn revocation_applies_after(break_key: fn(PathBuf) -> io::Result<()>) {
 fn open_succeeds_while_files_are_replaced() {
     use std::io::Write;
 
-    let harness = Harness::new(Sockets::Std, 0, 1);
-    let dir = harness.folder("read");
-    harness.authority.issue(&dir, &certificate("raft://test/read"));
+    let site = Secured::new(Sockets::Std, 0, 1);
+    let dir = site.folder("read");
+    site.authority.issue(&dir, &certificate("raft://test/read"));
     let key = dir.join("tls.key");
     let new_key = dir.join("new.key");
     fs::rename(&key, &new_key).unwrap();
@@ -94,11 +90,11 @@ fn open_succeeds_while_files_are_replaced() {
 
 #[test]
 fn error_names_the_unusable_file() {
-    let harness = Harness::new(Sockets::Std, 0, 1);
-    harness.authority.revoke(&harness.folder(""), 1);
-    let list = fs::read(harness.folder("ca.crl")).unwrap();
+    let site = Secured::new(Sockets::Std, 0, 1);
+    site.authority.revoke(&site.folder(""), 1);
+    let list = fs::read(site.folder("ca.crl")).unwrap();
     let other_key = generate_key().serialize_pem();
-    let wide = harness.authority.0.pem().encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let wide = site.authority.0.pem().encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (number, (name, contents, problem)) in [
         ("tls.key", Some(other_key.into_bytes()), "not a usable key"),
         ("tls.key", None, "TLS needs a folder with"),
@@ -117,10 +113,10 @@ fn error_names_the_unusable_file() {
     .enumerate()
     {
         let owner = format!("read/{number}");
-        harness.tls(&owner);
-        let path = harness.folder(&owner).join(name);
+        site.tls(&owner);
+        let path = site.folder(&owner).join(name);
         contents.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
-        let error = Tls::open(harness.folder(&owner)).unwrap_err().to_string();
+        let error = Tls::open(site.folder(&owner)).unwrap_err().to_string();
         assert!(error.starts_with(path.to_str().unwrap()) && error.contains(problem), "{error}");
     }
 }

@@ -9,16 +9,19 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd,
 };
+use test_support::wait_until;
 
-use super::harness::{Authority, Harness, Sockets, certificate, eventually, expiring};
+use super::authority::{Authority, certificate, expiring};
+use super::secured::Secured;
 use crate::logs::has_line;
+use crate::sockets::Sockets;
 
 const OWN_SERIAL: u64 = 1;
 const STOLEN_SERIAL: u64 = 7;
 
 /// A running node, and the certificate of a client that the tests revoke.
 struct Node {
-    harness: Harness,
+    site: Secured,
     tls: Tls,
     dir: PathBuf,
     stolen: Tls,
@@ -36,11 +39,11 @@ fn own() -> CertificateParams {
 
 impl Node {
     fn start(params: &CertificateParams) -> Node {
-        let mut harness = Harness::new(Sockets::Std, 0, 1);
-        let tls = harness.tls_with("node/1", params);
-        harness.start(1, tls.clone());
-        let stolen = harness.tls_with("stolen", &numbered("raft://test/read", STOLEN_SERIAL));
-        Node { dir: harness.folder("node/1"), harness, tls, stolen }
+        let mut site = Secured::new(Sockets::Std, 0, 1);
+        let tls = site.tls_with("node/1", params);
+        site.start_with(1, tls.clone());
+        let stolen = site.tls_with("stolen", &numbered("raft://test/read", STOLEN_SERIAL));
+        Node { dir: site.folder("node/1"), site, tls, stolen }
     }
 
     /// Replaces a file in one step, so that the node never sees a part of it.
@@ -50,7 +53,7 @@ impl Node {
     }
 
     fn revoke(&self, serials: &[u64]) {
-        self.write("ca.crl", &self.harness.authority.list(serials));
+        self.write("ca.crl", &self.site.authority.list(serials));
     }
 
     #[track_caller]
@@ -58,15 +61,14 @@ impl Node {
         let error = self.tls.reload().unwrap_err().to_string();
         assert!(error.contains(problem), "{error}");
         assert!(error.ends_with(&format!("(the change of {file} has no effect)")), "{error}");
-        assert_eq!(self.harness.status(1).reload_error.as_ref(), Some(&error));
+        assert_eq!(self.site.status(1).reload_error.as_ref(), Some(&error));
         assert!(has_line(&["cannot use all", self.dir.to_str().unwrap(), file]));
-        self.harness.serves();
+        self.site.serves();
     }
 
     #[track_caller]
     fn locks_out_stolen(&self) {
-        let error =
-            block_on(self.harness.client(self.stolen.clone()).status(NodeId(1))).unwrap_err();
+        let error = block_on(self.site.client(self.stolen.clone()).status(NodeId(1))).unwrap_err();
         assert!(error.is_tls_refusal() && error.to_string().contains("revoked"), "{error}");
     }
 }
@@ -79,15 +81,15 @@ fn bad_list_leaves_earlier_list_in_use() {
     for (list, problem) in [
         (Authority::new("first").list(&[]), "is not signed by the trusted authority"),
         (Authority::new("other").list(&[]), r#"instead of the list of "first""#),
-        (node.harness.authority.list(&[]).repeat(2), "two lists"),
-        (node.harness.authority.0.pem(), r#"contains "CERTIFICATE""#),
+        (node.site.authority.list(&[]).repeat(2), "two lists"),
+        (node.site.authority.0.pem(), r#"contains "CERTIFICATE""#),
     ] {
         node.write("ca.crl", &list);
         node.refuses("ca.crl", problem);
         node.locks_out_stolen();
     }
     node.revoke(&[STOLEN_SERIAL]);
-    eventually("the end of the error", || node.harness.status(1).reload_error.is_none());
+    wait_until("the end of the error", || node.site.status(1).reload_error.is_none());
 }
 
 /// The node's own handshake does not involve the second authority.
@@ -95,12 +97,12 @@ fn bad_list_leaves_earlier_list_in_use() {
 fn lists_of_all_authorities_are_verified() {
     let node = Node::start(&own());
     let second = Authority::new("second");
-    node.write("ca.crt", &(node.harness.authority.0.pem() + &second.0.pem()));
+    node.write("ca.crt", &(node.site.authority.0.pem() + &second.0.pem()));
     node.tls.reload().unwrap();
     node.write("ca.crl", &Authority::new("second").list(&[]));
     node.refuses("ca.crl", r#"the list of "second" is not signed"#);
 
-    let lists = [&second, &Authority::new("unknown"), &node.harness.authority];
+    let lists = [&second, &Authority::new("unknown"), &node.site.authority];
     node.write("ca.crl", &lists.map(|authority| authority.list(&[STOLEN_SERIAL])).concat());
     node.tls.reload().unwrap();
     node.locks_out_stolen();
@@ -109,7 +111,7 @@ fn lists_of_all_authorities_are_verified() {
 #[test]
 fn list_cannot_lock_out_authority_of_the_same_name() {
     let node = Node::start(&own());
-    node.write("ca.crt", &(node.harness.authority.0.pem() + &Authority::new("first").0.pem()));
+    node.write("ca.crt", &(node.site.authority.0.pem() + &Authority::new("first").0.pem()));
     node.tls.reload().unwrap();
     node.revoke(&[]);
     node.refuses("ca.crl", "two authorities have the name");
@@ -122,9 +124,9 @@ fn list_that_revokes_the_node_itself_takes_effect() {
     node.tls.reload().unwrap();
     node.locks_out_stolen();
     assert!(has_line(&["others will refuse this node", "node 1 is revoked"]));
-    node.harness.authority.issue(&node.dir, &numbered("raft://test/node/1", 2));
+    node.site.authority.issue(&node.dir, &numbered("raft://test/node/1", 2));
     node.tls.reload().unwrap();
-    node.harness.serves();
+    node.site.serves();
 }
 
 #[test]
@@ -154,7 +156,7 @@ fn good_list_applies_beside_each_bad_certificate() {
     ] {
         let node = Node::start(&own());
         node.revoke(&[STOLEN_SERIAL]);
-        node.harness.authority.issue(&node.dir, &bad);
+        node.site.authority.issue(&node.dir, &bad);
         node.refuses("tls.crt", problem);
         node.locks_out_stolen();
     }
@@ -171,11 +173,11 @@ fn good_files_apply_beside_bad_authorities() {
         let renewed = expiring(own(), 3600);
         node.write("ca.crt", &authorities);
         node.revoke(&[STOLEN_SERIAL]);
-        node.harness.authority.issue(&node.dir, &renewed);
+        node.site.authority.issue(&node.dir, &renewed);
         node.refuses("ca.crt", problem);
         node.locks_out_stolen();
         let expiry = renewed.not_after.unix_timestamp().try_into();
-        assert_eq!(Ok(node.harness.status(1).expires_at_seconds), expiry);
+        assert_eq!(Ok(node.site.status(1).expires_at_seconds), expiry);
     }
 }
 
@@ -183,7 +185,7 @@ fn good_files_apply_beside_bad_authorities() {
 fn renewal_applies_beside_bad_list() {
     let node = Node::start(&expiring(own(), -60));
     node.write("ca.crl", &Authority::new("first").list(&[]));
-    node.harness.authority.issue(&node.dir, &own());
+    node.site.authority.issue(&node.dir, &own());
     node.refuses("ca.crl", "is not signed by");
 }
 
@@ -192,12 +194,12 @@ fn all_files_can_move_to_another_authority_at_once() {
     let mut node = Node::start(&own());
     node.revoke(&[]);
     node.tls.reload().unwrap();
-    node.harness.authority = Authority::new("first");
-    node.write("ca.crt", &node.harness.authority.0.pem());
+    node.site.authority = Authority::new("first");
+    node.write("ca.crt", &node.site.authority.0.pem());
     node.revoke(&[]);
-    node.harness.authority.issue(&node.dir, &own());
+    node.site.authority.issue(&node.dir, &own());
     node.tls.reload().unwrap();
-    node.harness.serves();
+    node.site.serves();
 }
 
 #[test]
@@ -205,7 +207,7 @@ fn missing_folder_ends_no_revocation() {
     let node = Node::start(&own());
     node.revoke(&[STOLEN_SERIAL]);
     node.tls.reload().unwrap();
-    fs::rename(&node.dir, node.harness.folder("away")).unwrap();
+    fs::rename(&node.dir, node.site.folder("away")).unwrap();
     node.tls.reload().unwrap_err();
     node.locks_out_stolen();
 }
@@ -215,19 +217,19 @@ fn early_certificate_takes_effect_when_it_becomes_valid() {
     let node = Node::start(&own());
     let mut early = expiring(own(), 3600);
     early.not_before = expiring(own(), 2).not_after;
-    node.harness.authority.issue(&node.dir, &early);
+    node.site.authority.issue(&node.dir, &early);
     let expiry = early.not_after.unix_timestamp().try_into();
-    eventually("the reload", || Ok(node.harness.status(1).expires_at_seconds) == expiry);
-    node.harness.serves();
+    wait_until("the reload", || Ok(node.site.status(1).expires_at_seconds) == expiry);
+    node.site.serves();
 }
 
 #[test]
 fn client_of_a_separate_authority_renews_its_certificate() {
     let node = Node::start(&own());
     let of_clients = Authority::new("clients");
-    node.write("ca.crt", &(node.harness.authority.0.pem() + &of_clients.0.pem()));
+    node.write("ca.crt", &(node.site.authority.0.pem() + &of_clients.0.pem()));
     node.tls.reload().unwrap();
-    let dir = node.harness.folder("stolen");
+    let dir = node.site.folder("stolen");
     let valid = certificate("raft://test/read");
     let expired = expiring(valid.clone(), -60);
     of_clients.issue(&dir, &expired);
@@ -235,7 +237,7 @@ fn client_of_a_separate_authority_renews_its_certificate() {
     for (params, is_taken) in [(&valid, true), (&valid, true), (&expired, false)] {
         of_clients.issue(&dir, params);
         assert_eq!(tls.reload().is_ok(), is_taken);
-        block_on(node.harness.client(tls.clone()).status(NodeId(1))).unwrap();
+        block_on(node.site.client(tls.clone()).status(NodeId(1))).unwrap();
     }
 }
 
@@ -258,15 +260,15 @@ fn refused_authorities_end_no_revocation() {
 
 #[test]
 fn nodes_that_trust_only_each_other_elect_a_leader() {
-    let mut harness = Harness::new(Sockets::Std, 0, 2);
+    let mut site = Secured::new(Sockets::Std, 0, 2);
     let authorities = [Authority::new("one"), Authority::new("two")];
     for (id, own, other) in [(1, 0, 1), (2, 1, 0)] {
-        let dir = harness.folder(&format!("node/{id}"));
+        let dir = site.folder(&format!("node/{id}"));
         authorities[own].issue(&dir, &certificate(&format!("raft://test/node/{id}")));
         fs::write(dir.join("ca.crt"), authorities[other].0.pem()).unwrap();
-        harness.start(id, Tls::open(dir).unwrap());
+        site.start_with(id, Tls::open(dir).unwrap());
     }
-    eventually("a leader", || harness.nodes[&1].status().leader.is_some());
+    wait_until("a leader", || site.nodes[&1].status().leader.is_some());
 }
 
 /// An authority with a key on P-521, and its list. Both are signed with ECDSA and SHA-512.
@@ -297,9 +299,9 @@ m+nq81vTsLPkxbI0ah1DsZG2LJwt93wAqG9U5BHANjClsh4vw7R8afFbKIpR4Q==
 #[test]
 fn list_of_authority_with_unsupported_key_only_warns() {
     let node = Node::start(&own());
-    node.write("ca.crt", &(node.harness.authority.0.pem() + P521_AUTHORITY));
+    node.write("ca.crt", &(node.site.authority.0.pem() + P521_AUTHORITY));
     node.tls.reload().unwrap();
-    node.write("ca.crl", &(node.harness.authority.list(&[STOLEN_SERIAL]) + P521_LIST));
+    node.write("ca.crl", &(node.site.authority.list(&[STOLEN_SERIAL]) + P521_LIST));
     node.tls.reload().unwrap();
     node.locks_out_stolen();
     let warning = r#"the authority "p521" has a key on the curve P-521"#;
@@ -311,7 +313,7 @@ fn list_of_authority_with_unsupported_key_only_warns() {
 #[test]
 fn reload_refuses_unsupported_list_of_unknown_authority() {
     let node = Node::start(&own());
-    node.write("ca.crl", &(node.harness.authority.list(&[]) + P521_LIST));
+    node.write("ca.crl", &(node.site.authority.list(&[]) + P521_LIST));
     let problem = r#"the list of "p521" is signed with ECDSA and SHA-512"#;
     node.refuses("ca.crl", problem);
     Tls::open(&node.dir).unwrap();
@@ -332,9 +334,9 @@ fn dangling_link_leaves_earlier_list_in_use() {
 
 #[test]
 fn open_warns_of_list_of_unknown_authority() {
-    let harness = Harness::new(Sockets::Std, 0, 1);
-    let dir = harness.folder("read");
-    harness.authority.issue(&dir, &certificate("raft://test/read"));
+    let site = Secured::new(Sockets::Std, 0, 1);
+    let dir = site.folder("read");
+    site.authority.issue(&dir, &certificate("raft://test/read"));
     Authority::new("stray").revoke(&dir, STOLEN_SERIAL);
     Tls::open(dir).unwrap();
     assert!(has_line(&[r#"ca.crl has a list of "stray""#]));
@@ -343,8 +345,8 @@ fn open_warns_of_list_of_unknown_authority() {
 /// The other side may have the intermediate authority in its `ca.crt`, and then ignores the root.
 #[test]
 fn untrusted_chain_may_have_unsupported_root() {
-    let harness = Harness::new(Sockets::Std, 0, 1);
-    let dir = harness.folder("read");
+    let site = Secured::new(Sockets::Std, 0, 1);
+    let dir = site.folder("read");
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "intermediate");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -354,6 +356,6 @@ fn untrusted_chain_may_have_unsupported_root() {
     intermediate.issue(&dir, &certificate("raft://test/read"));
     let own = fs::read_to_string(dir.join("tls.crt")).unwrap();
     fs::write(dir.join("tls.crt"), own + &intermediate.0.pem() + P521_AUTHORITY).unwrap();
-    fs::write(dir.join("ca.crt"), harness.authority.0.pem()).unwrap();
+    fs::write(dir.join("ca.crt"), site.authority.0.pem()).unwrap();
     Tls::open(dir).unwrap();
 }

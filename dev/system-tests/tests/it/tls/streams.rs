@@ -5,31 +5,28 @@ use std::fs;
 use raft_rsm::{
     Access, Cluster, ConnectOptions, NodeId, Principal, ServeError, ServeOptions, block_on,
 };
-use test_cluster::assert_fails;
+use test_cluster::{assert_fails, connect_options, patient};
 
-use super::harness::{Echo, Harness, PATIENCE, Sockets, patient_limits};
+use super::secured::{Echo, Secured};
 use crate::embedding::hub::{Fault, Hub};
 use crate::embedding::pipes::Pipes;
+use crate::sockets::Sockets;
 
 #[test]
 fn stream_has_the_rights_that_both_its_certificate_and_its_principal_give() {
-    let mut harness = Harness::new(Sockets::Std, 0, 1);
+    let mut site = Secured::new(Sockets::Std, 0, 1);
     let address = |id| format!("pipe://127.0.0.1/{id}");
     let cluster = Cluster::new([1, 2].map(|id| (NodeId(id), address(id)))).unwrap();
     let pipes = Pipes::default();
+    site.set_list(cluster.clone());
     for id in [1, 2] {
-        fs::create_dir(harness.data(id)).unwrap();
-        let options = ServeOptions::auto(&cluster, NodeId(id), harness.data(id))
-            .limits(|limits| *limits = patient_limits())
-            .tls(harness.tls(&format!("node/{id}")))
-            .streams(pipes.server(&address(id), None));
-        harness.nodes.insert(id, block_on(options.serve(Echo::default())).unwrap());
+        fs::create_dir(site.path(id)).unwrap();
+        let options = site.serve_options(id).tls(site.tls(&format!("node/{id}")));
+        site.serve(id, options.streams(pipes.server(&address(id), None))).unwrap();
     }
     let propose = |certificate: Option<&str>, role: Option<Access>| {
-        let options = ConnectOptions::new(&cluster)
-            .limits(|limits| *limits = patient_limits())
-            .deadline(PATIENCE)
-            .tls(certificate.map(|owner| harness.tls(owner)))
+        let options = connect_options(&cluster)
+            .tls(certificate.map(|owner| site.tls(owner)))
             .streams(pipes.dialler(role.map(|role| Principal::new("a client", role))));
         block_on(options.connect::<Echo>().propose_once(b"name", &"hello".to_owned()))
     };
@@ -41,10 +38,9 @@ fn stream_has_the_rights_that_both_its_certificate_and_its_principal_give() {
 
 #[test]
 fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
-    let harness = Harness::new(Sockets::Std, 0, 1);
+    let site = Secured::new(Sockets::Std, 0, 1);
     let cluster = Cluster::new([(NodeId(1), "/run/db.socket")]).unwrap();
-    let options =
-        ServeOptions::auto(&cluster, NodeId(1), harness.data(1)).tls(harness.tls("node/1"));
+    let options = ServeOptions::auto(&cluster, NodeId(1), site.path(1)).tls(site.tls("node/1"));
     let on_streams = options.clone().streams(Pipes::default().dialler(None));
     for (options, remedy) in [
         (on_streams, "use HOST:PORT or a URL"),
@@ -54,20 +50,15 @@ fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
         assert!(matches!(error, ServeError::Unsupported { feature: "tls", .. }), "{error}");
         assert!(error.to_string().contains(remedy), "{error}");
     }
-    fs::create_dir(harness.data(1)).unwrap();
+    fs::create_dir(site.path(1)).unwrap();
     for address in ["127.0.0.1:1", "pipe://127.0.0.1/1"] {
         let cluster = Cluster::new([(NodeId(1), address)]).unwrap();
         let pipes = Pipes::default();
-        let options = ServeOptions::auto(&cluster, NodeId(1), harness.data(1))
-            .limits(|limits| *limits = patient_limits())
-            .tls(harness.tls("node/1"))
+        let options = patient(ServeOptions::auto(&cluster, NodeId(1), site.path(1)))
+            .tls(site.tls("node/1"))
             .streams(pipes.server(address, None));
         let node = block_on(options.serve(Echo::default())).unwrap();
-        let client = ConnectOptions::new(&cluster)
-            .limits(|limits| *limits = patient_limits())
-            .deadline(PATIENCE)
-            .tls(harness.tls("write"))
-            .streams(pipes.dialler(None));
+        let client = connect_options(&cluster).tls(site.tls("write")).streams(pipes.dialler(None));
         block_on(client.connect::<Echo>().propose_once(b"name", &"hello".to_owned())).unwrap();
         block_on(node.shutdown());
     }
@@ -75,13 +66,13 @@ fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
 
 #[test]
 fn server_without_a_node_is_not_taken_for_a_node_without_tls() {
-    let harness = Harness::new(Sockets::Std, 0, 1);
+    let site = Secured::new(Sockets::Std, 0, 1);
     let address = "pipe://127.0.0.1/1";
     let pipes = Pipes::default();
     let _server = pipes.server(address, None);
     let options = ConnectOptions::new(Cluster::new([(NodeId(1), address)]).unwrap())
         .deadline(std::time::Duration::from_secs(1))
-        .tls(harness.tls("read"))
+        .tls(site.tls("read"))
         .streams(pipes.dialler(None));
     let error = block_on(options.connect::<Echo>().status(NodeId(1))).unwrap_err();
     assert!(!error.is_tls_refusal(), "{error}");
