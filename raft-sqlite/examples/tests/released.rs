@@ -1,7 +1,8 @@
 //! Nodes open the databases of earlier releases, and work together with their nodes.
 //!
 //! Each archive in `stored` has the directories of three killed nodes, a backup, and the answer to the
-//! query `Bestsellers`. The command with the name `released-1` has received 7 pieces of `once`.
+//! query `Bestsellers`. The command with the name `released-1` has received 7 pieces of `once`. Since 0.1.5,
+//! each directory has a baseline.
 
 use std::fs;
 use std::path::Path;
@@ -9,37 +10,39 @@ use std::process::Command;
 
 use futures::future::join_all;
 use raft_rsm::{NodeId, block_on};
-use test_support::{Process, Ran, eventually, released};
+use test_support::{ProcessCluster, Ran, eventually, released, wait_until};
 
-use super::{STOCK, Site, propose, receive, ship};
+use super::{
+    STOCK, command, common_dump, connect, node_line, propose, receive, restore, ship, start, stock,
+};
 use crate::Query;
 
-const IDS: [u64; 3] = [1, 2, 3];
+const IDS: [usize; 3] = [1, 2, 3];
 
 /// The name of each release, and its data.
-const RELEASES: [(&str, &[u8]); 3] = [
+const RELEASES: [(&str, &[u8]); 4] = [
     ("0.1.2", include_bytes!("stored/0.1.2.tar.gz")),
     ("0.1.3", include_bytes!("stored/0.1.3.tar.gz")),
     ("0.1.4", include_bytes!("stored/0.1.4.tar.gz")),
+    ("0.1.5", include_bytes!("stored/0.1.5.tar.gz")),
 ];
 
 /// Returns stopped nodes with the stored data, at new addresses.
-fn stored_site(archive: &[u8], count: u64) -> Site {
-    let site = Site::empty(count);
-    released::unpack(archive, site.dir.path());
-    for id in 1..=count {
-        fs::rename(site.path(&format!("n{id}")), site.path(&format!("node{id}"))).unwrap();
-    }
+fn stored_site(archive: &[u8], count: usize) -> ProcessCluster {
+    let site = ProcessCluster::new(count);
+    released::unpack(archive, site.dir());
+    (1..=count).for_each(|id| site.rename(&format!("n{id}"), &format!("node{id}")));
     site
 }
 
 #[track_caller]
-fn assert_is_complete(site: &Site) {
-    let query = |query| eventually("an answer", || block_on(site.client.query(&query)).ok());
-    let expected = fs::read_to_string(site.path("bestsellers.json")).unwrap();
+fn assert_is_complete(site: &ProcessCluster) {
+    let client = connect(site);
+    let query = |query| block_on(client.query(&query)).unwrap();
+    let expected = site.read("bestsellers.json");
     assert_eq!(serde_json::to_string(&query(Query::Bestsellers)).unwrap(), expected.trim_end());
     // The bookmark has the name of the command, so the repetition changes nothing.
-    assert_eq!(block_on(propose(&site.client, "released-1", receive("once", 7))), [7]);
+    assert_eq!(block_on(propose(&client, "released-1", receive("once", 7))), [7]);
     assert_eq!(query(Query::Stock("once".to_owned())).unwrap(), [("once".to_owned(), 7)]);
 }
 
@@ -49,11 +52,37 @@ fn nodes_open_complete_databases_of_each_release() {
         let mut site = stored_site(archive, 3);
         // At the second start, the current program has written to the databases.
         for _ in 0..2 {
-            IDS.into_iter().for_each(|id| site.start(id));
+            IDS.into_iter().for_each(|id| start(&mut site, id));
             assert_is_complete(&site);
-            site.common_dump();
-            site.nodes.clear();
+            common_dump(&site);
+            for id in IDS {
+                let log = site.node(id).logged();
+                assert!(!log.contains("baseline") && !log.contains("docs/upgrades.md"), "{log}");
+            }
+            site.kill_all();
         }
+    }
+}
+
+/// A node also starts if it ignores its baseline. So the test swaps the names of the two commands in the file, which
+/// has the same effect as a program that swaps the commands.
+#[test]
+fn node_compares_its_commands_with_the_released_baseline() {
+    for (_, archive) in &RELEASES[3..] {
+        let site = stored_site(archive, 3);
+        let mut bytes = fs::read(site.path("node1/.baseline")).unwrap();
+        bytes.truncate(bytes.len() - size_of::<u32>());
+        let names: [&[u8]; 2] = [b"\x07Receive", b"\x04Ship"];
+        let [receive, ship] = names.map(|name| {
+            let at = bytes.windows(name.len()).position(|it| it == name).unwrap();
+            at..at + name.len()
+        });
+        bytes.splice(ship, names[0].iter().copied());
+        bytes.splice(receive, names[1].iter().copied());
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        fs::write(site.path("node1/.baseline"), bytes).unwrap();
+        let refusal = Ran::of(&mut command(&site, &node_line(1)));
+        refusal.fails_last(2, &["has changed the type of its commands", "Ship", "Receive"]);
     }
 }
 
@@ -62,18 +91,15 @@ fn nodes_open_complete_databases_of_each_release() {
 fn backup_of_each_release_is_restored_completely() {
     for (_, archive) in RELEASES {
         let mut site = stored_site(archive, 1);
-        fs::remove_dir_all(site.path("node1")).unwrap();
-        let restore = format!("restore --from backup --data node1 --members {}", site.members);
-        Ran::of(&mut site.command(&restore)).ok();
-        site.start(1);
+        restore(&mut site, "backup");
         assert_is_complete(&site);
     }
 }
 
-fn start_with(site: &mut Site, id: u64, program: &Path) {
-    let mut command = Command::new(program);
-    command.args(site.node_line(id).split(' ')).current_dir(site.dir.path());
-    site.nodes.insert(id, Process::start(&mut command));
+fn start_with(site: &mut ProcessCluster, id: usize, program: &Path) {
+    let mut command = site.test_dir().command(program);
+    command.args(node_line(id).split(' ')).args(["--cluster", &site.members]);
+    site.spawn(id, &mut command);
 }
 
 #[test]
@@ -98,36 +124,34 @@ fn exchange_programs(programs: &[(&str, &[u8])]) {
         let mut site = stored_site(archive, 3);
         IDS.into_iter().for_each(|id| start_with(&mut site, id, &old));
         assert_is_complete(&site);
-        block_on(propose(&site.client, "stock", receive("bolt", STOCK)));
+        let client = connect(&site);
+        block_on(propose(&client, "stock", receive("bolt", STOCK)));
         let mut shipped = 0;
         // The first upgrade holds the version of the library back, which keeps the way back open.
         for options in [Some(" --version-max 2"), None, Some("")] {
             for id in IDS {
-                site.nodes.remove(&id);
+                site.kill(id);
                 for _ in 0..ORDERS / 100 {
-                    block_on(join_all(
-                        (shipped..shipped + 100).map(|order| ship(&site.client, order)),
-                    ));
+                    block_on(join_all((shipped..shipped + 100).map(|order| ship(&client, order))));
                     shipped += 100;
                 }
                 match options {
-                    Some(options) => site.start_with_options(id, options),
+                    Some(options) => {
+                        site.spawn(id, &mut command(&site, &(node_line(id) + options)))
+                    }
                     None => start_with(&mut site, id, &old),
                 }
-                site.common_dump();
+                common_dump(&site);
                 // This node leads while the next one is down, and sends it the snapshot.
                 let mut transfer = Command::new(&old);
                 transfer.args(["transfer", "--to", &id.to_string(), "--cluster", &site.members]);
-                eventually("the node leads", || {
-                    (Ran::of(&mut transfer).code == Some(0)).then_some(())
-                });
+                wait_until("the node leads", || Ran::of(&mut transfer).code == Some(0));
             }
         }
-        assert_eq!(site.stock(), i64::from(STOCK) - i64::try_from(shipped).unwrap());
-        for id in IDS {
-            let status = || {
-                block_on(site.client.status(NodeId(id))).ok().filter(|it| it.library_version == 3)
-            };
+        assert_eq!(stock(&site), i64::from(STOCK) - i64::try_from(shipped).unwrap());
+        for id in 1..=3 {
+            let status =
+                || block_on(client.status(NodeId(id))).ok().filter(|it| it.library_version == 3);
             assert_eq!(eventually("the version of the library", status).diverged, None);
         }
     }

@@ -14,10 +14,29 @@ use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
 use raft_sim::hosts::{Counts, Setup, World, run_seeds};
 use shard_example::{Clerk, Store, add_machines};
-use test_support::{Process, Ran, free_members};
+use test_support::{Ran, ServiceCluster};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shard-example");
 const KEYS: usize = 8;
+
+/// Returns hosts that have neither started nor got their directories.
+fn hosts(program: &str, count: usize) -> ServiceCluster {
+    let mut hosts = ServiceCluster::new(program, count, &[]);
+    hosts.node_name = "host";
+    hosts
+}
+
+fn single_host() -> ServiceCluster {
+    let mut host = hosts(PROGRAM, 1);
+    host.test_dir().create_data(1);
+    host.restart_with(1, &["--cluster-id", "0000000000000001"]);
+    host
+}
+
+#[track_caller]
+fn run(hosts: &ServiceCluster, line: &str) -> Ran {
+    hosts.run(&Vec::from_iter(line.split(' ')))
+}
 
 #[test]
 fn demo_ends_with_each_key_as_written() {
@@ -27,20 +46,9 @@ fn demo_ends_with_each_key_as_written() {
 
 #[test]
 fn commands_move_a_shard_of_several_chunks() {
-    let dir = tempfile::tempdir().unwrap();
-    let hosts = free_members(1);
-    let command = |line: &str| {
-        let mut command = Command::new(PROGRAM);
-        command.args(line.split(' ')).env("RAFT_CLUSTER", &hosts).current_dir(dir.path());
-        command
-    };
-    let run = |line: &str| Ran::of(&mut command(line)).ok().text().to_owned();
-    let fails = |line: &str, code, words| {
-        let output = command(line).output().unwrap();
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.code() == Some(code) && error.contains(words), "{words}: {error}");
-    };
-    let _host = Process::start(&mut command("host --id 1 --data . --cluster-id 0000000000000001"));
+    let host = single_host();
+    let fails = |line: &str, code, words| run(&host, line).fails_last(code, &[words]);
+    let run = |line: &str| run(&host, line).ok().text().to_owned();
     fails("get a", 2, "`init` creates");
     run("init --on 1");
     fails("get a", 2, "add one with `join`");
@@ -62,23 +70,14 @@ fn commands_move_a_shard_of_several_chunks() {
 
 #[test]
 fn store_finds_groups_that_were_restored_under_new_ids() {
-    let dir = tempfile::tempdir().unwrap();
-    let hosts = free_members(1);
-    let command = |line: &str| {
-        let mut command = Command::new(PROGRAM);
-        command.args(line.split(' ')).env("RAFT_CLUSTER", &hosts).current_dir(dir.path());
-        command
-    };
-    let run = |line: &str| Ran::of(&mut command(line)).ok().text().to_owned();
-    std::fs::create_dir(dir.path().join("data")).unwrap();
-    let _host =
-        Process::start(&mut command("host --id 1 --data data --cluster-id 0000000000000001"));
+    let host = single_host();
+    let fails = |line: &str, code, words| run(&host, line).fails_last(code, &[words]);
+    let run = |line: &str| run(&host, line).ok().text().to_owned();
     ["init --on 1", "join 1 --on 1", "join 2 --on 1"].into_iter().for_each(|line| drop(run(line)));
     (0..KEYS).for_each(|key| drop(run(&format!("put {key} value{key}"))));
     run("group backup --all --to all");
     (0..3).for_each(|id| drop(run(&format!("group restore 1{id} --from all/{id}"))));
-    let early = Ran::of(&mut command("join 11 --on 1"));
-    assert!(early.stderr.contains("run `group destroy 1` first"), "{early:?}");
+    fails("join 11 --on 1", 2, "run `group destroy 1` first");
     run("group destroy 0-2 --yes");
     ["join 12 --on 1", "join 11 --on 1", "leave 1"].into_iter().for_each(|line| drop(run(line)));
     assert_eq!(run("status"), "group 11: 32 shards\ngroup 12: 32 shards\n");
