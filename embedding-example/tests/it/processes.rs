@@ -1,71 +1,53 @@
 //! Real processes go through the life of a cluster, while clients count.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
 use test_support::proxy::{Configuration, Kind};
-use test_support::{Process, Ran, TIME_LIMIT, eventually, free_address};
+use test_support::{
+    Ran, ServiceCluster, TIME_LIMIT, eventually, free_address, member_list, wait_until,
+};
 
 const AXUM: &str = env!("CARGO_BIN_EXE_axum-counter");
 
 struct Site {
-    program: &'static str,
-    options: &'static [&'static str],
+    nodes: ServiceCluster,
     /// The ports of the nodes 1 to 4, and the addresses at which Raft reaches them.
     ports: Vec<String>,
     urls: Vec<String>,
-    nodes: BTreeMap<usize, Process>,
-    dir: tempfile::TempDir,
 }
 
 impl Site {
-    fn new(program: &'static str, path: &str, options: &'static [&'static str]) -> Site {
+    fn new(program: &str, path: &str, options: &[&str]) -> Site {
+        let mut nodes = ServiceCluster::new(program, 0, options);
+        nodes.node_name = "serve";
         let ports: Vec<_> = (0..4).map(|_| free_address()).collect();
         let urls = ports.iter().map(|port| format!("http://{port}{path}")).collect();
-        let dir = tempfile::tempdir().unwrap();
-        Site { program, options, ports, urls, nodes: BTreeMap::new(), dir }
+        Site { nodes, ports, urls }
     }
 
     fn list(&self, count: usize) -> String {
-        let members = (1..=count).map(|id| format!("{id}={}", self.urls[id - 1]));
-        members.collect::<Vec<_>>().join(",")
-    }
-
-    fn data(&self, id: usize) -> PathBuf {
-        self.dir.path().join(id.to_string())
+        member_list(&self.urls[..count])
     }
 
     fn start(&mut self, id: usize) {
-        fs::create_dir_all(self.data(id)).unwrap();
-        let mut command = Command::new(self.program);
-        command.args(["serve", "--id", &id.to_string(), "--cluster", &self.list(id.max(3))]);
-        command.args(["--listen", &self.ports[id - 1]]).args(self.options);
-        let node = Process::start(command.arg("--data").arg(self.data(id)));
-        assert!(node.line(0).starts_with("ready"));
-        self.nodes.insert(id, node);
-    }
-
-    fn wipe(&mut self, id: usize) {
-        self.nodes.remove(&id);
-        fs::remove_dir_all(self.data(id)).unwrap();
+        self.nodes.test_dir().create_data(id);
+        self.nodes.members = self.list(id.max(3));
+        self.nodes.restart_with(id, &["--listen", &self.ports[id - 1]]);
     }
 
     fn run(&self, args: &str) -> Ran {
-        let mut command = Command::new(self.program);
-        Ran::of(command.args(args.split(' ')).current_dir(self.dir.path()))
+        self.nodes.run(&Vec::from_iter(args.split(' ')))
     }
 
     /// Runs an operator's command. It may fail while the cluster elects a leader.
     fn operate(&self, count: usize, args: &str) {
         let args = format!("{args} --cluster {}", self.list(count));
-        eventually(&args, || (self.run(&args).code == Some(0)).then_some(()));
+        wait_until(&args, || self.run(&args).code == Some(0));
     }
 
     fn count_at(&self, id: usize) -> u64 {
@@ -128,34 +110,34 @@ fn survives_its_life(mut site: Site) {
     let count = load.during(&ports, || {
         load.goes_on();
         site.operate(3, "transfer --to 1");
-        site.nodes.remove(&1);
+        site.nodes.kill(1);
         load.goes_on();
         site.start(1);
 
         site.operate(3, "snapshot");
-        site.wipe(2);
+        site.nodes.lose(2);
         load.goes_on();
         site.start(2);
-        site.nodes[&2].hears(|line| line.find("takes part in the cluster"));
+        site.nodes.node(2).logs(&["takes part in the cluster"]);
 
         site.start(4);
         site.operate(4, "add --id 4");
         site.operate(4, "leave --id 3");
-        site.wipe(3);
+        site.nodes.lose(3);
         // Only the wiped and the added node are left to form a majority.
-        site.nodes.remove(&1);
+        site.nodes.kill(1);
         load.goes_on();
     });
     assert_eq!([2, 4].map(|id| site.count_at(id)), [count; 2]);
 
     site.operate(4, "backup --to backup");
-    [1, 2, 4].into_iter().for_each(|id| site.wipe(id));
-    site.run(&format!("restore --from backup --data 1 --members {}", site.list(1))).ok();
+    [1, 2, 4].into_iter().for_each(|id| site.nodes.lose(id));
+    site.run(&format!("restore --from backup --data node1 --members {}", site.list(1))).ok();
     (1..=3).for_each(|id| site.start(id));
     site.operate(3, "add --all");
     assert_eq!(site.count_at(3), count);
     let count = load.during(&ports, || {
-        site.nodes.remove(&1);
+        site.nodes.kill(1);
         load.goes_on();
     });
     assert_eq!(site.count_at(2), count);
@@ -175,18 +157,18 @@ fn survivor_on_redb_is_rescued_with_the_subcommands() {
     site.operate(3, "remove --id 3");
     // Both remaining voters must store this command.
     eventually("a command", || request(&site.ports[0], "POST /add/second").ok()?.ok());
-    site.nodes.clear();
-    [2, 3].into_iter().for_each(|id| site.wipe(id));
+    site.nodes.kill_all();
+    [2, 3].into_iter().for_each(|id| site.nodes.lose(id));
     let recover = format!("recover --yes --members {}", site.list(1));
     for command in ["inspect", "backup --to backup", &recover] {
-        site.run(&format!("{command} --data 1")).fails(2, &["back it up over the network"]);
+        site.run(&format!("{command} --data node1")).fails(2, &["back it up over the network"]);
     }
 
     site.start(1);
     site.operate(3, "backup --id 1 --to backup");
     site.run("inspect --data backup --try-restore").ok();
-    site.wipe(1);
-    site.run(&format!("restore --from backup --data 1 --members {}", site.list(1))).ok();
+    site.nodes.lose(1);
+    site.run(&format!("restore --from backup --data node1 --members {}", site.list(1))).ok();
     site.start(1);
     site.operate(1, "status");
     assert_eq!(site.count_at(1), 2);
@@ -211,10 +193,10 @@ fn tonic_cluster_loses_and_doubles_no_command() {
 fn leader_stops_without_a_failed_request(mut site: Site) {
     (1..=3).for_each(|id| site.start(id));
     site.operate(3, "transfer --to 1");
-    site.nodes[&1].signal("TERM");
+    site.nodes.node(1).signal("TERM");
     eventually("the closed port", || TcpStream::connect(&site.ports[0]).err());
     assert_eq!(request(&site.ports[1], "POST /add/first").unwrap(), Ok(1));
-    assert_eq!(site.nodes.get_mut(&1).unwrap().wait(), 0);
+    assert_eq!(site.nodes.node(1).wait(), 0);
 }
 
 #[test]
@@ -237,14 +219,14 @@ fn shutdown_completes_the_requests_in_progress() {
     site.operate(3, "transfer --to 1");
     let port = site.ports[0].clone();
     eventually("a first command", || request(&port, "POST /add/first").ok()?.ok());
-    [2, 3].into_iter().for_each(|id| site.nodes[&id].signal("STOP"));
-    let log = || fs::read(site.data(1).join("log/00000000000000000001.log")).unwrap();
+    [2, 3].into_iter().for_each(|id| site.nodes.node(id).signal("STOP"));
+    let log = || fs::read(site.nodes.path("node1/log/00000000000000000001.log")).unwrap();
     let in_progress = thread::spawn(move || request(&port, "POST /add/in-progress"));
     eventually("the entry", || log().windows(11).position(|bytes| bytes == b"in-progress"));
-    site.nodes[&1].signal("TERM");
+    site.nodes.node(1).signal("TERM");
     eventually("the closed port", || TcpStream::connect(&site.ports[0]).err());
-    [2, 3].into_iter().for_each(|id| site.nodes[&id].signal("CONT"));
+    [2, 3].into_iter().for_each(|id| site.nodes.node(id).signal("CONT"));
     assert_eq!(in_progress.join().unwrap().unwrap(), Ok(2));
-    assert_eq!(site.nodes.get_mut(&1).unwrap().wait(), 0);
+    assert_eq!(site.nodes.node(1).wait(), 0);
     assert_eq!(site.count_at(2), 2);
 }

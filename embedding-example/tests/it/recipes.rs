@@ -2,11 +2,10 @@
 
 use std::io::{self, Read};
 
-use raft_rsm::{
-    Context, NodeId, SelfDescribing, ServeOptions, SnapshotView, StateMachine, block_on,
-};
+use raft_rsm::{Begin, Context, SelfDescribing, SnapshotView, StateMachine, block_on};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use test_cluster::{Kind, Site};
 use tokio::runtime::Handle;
 
 /// Stores a message of prost as its bytes.
@@ -89,16 +88,12 @@ impl<C: Serialize + DeserializeOwned + Send + Sync + 'static> StateMachine for E
 /// Sends the command to a node on tokio, repeats it with a decoded copy, and returns the response.
 fn round_trip<C: Serialize + DeserializeOwned + Send + Sync + 'static>(command: C) -> C {
     let tokio = tokio::runtime::Runtime::new().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = test_support::free_members(1).parse().unwrap();
-    let machine = Echo { runtime: tokio.handle().clone(), command: std::marker::PhantomData };
-    let options = ServeOptions::auto(&cluster, NodeId(1), dir.path()).tokio(tokio.handle().clone());
-    let raft = block_on(options.serve(machine)).unwrap();
-    test_support::eventually("a leader", || raft.leadership());
-    let copy = block_on(raft.propose_once(b"name", command)).unwrap();
-    let response = block_on(raft.propose_once(b"name", copy)).unwrap();
-    block_on(raft.shutdown());
-    response
+    let runtime = tokio.handle().clone();
+    let machine = move |_| Echo { runtime: runtime.clone(), command: std::marker::PhantomData };
+    let mut site = Site::stopped(Kind::Files, 1, machine);
+    site.serve(1, site.begin_options(1, Begin::Anew).tokio(tokio.handle().clone())).unwrap();
+    let copy = block_on(site.leader().propose_once(b"name", command)).unwrap();
+    block_on(site.leader().propose_once(b"name", copy)).unwrap()
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -1,16 +1,16 @@
 //! The streams of both protocols pass the conformance suite, and carry hosts.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::serve::ListenerExt;
 use embedding_example::counter::Counter;
-use raft_rsm::host::{GroupId, HostOptions};
+use raft_rsm::host::GroupId;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::testing::streams::StreamsUnderTest;
 use raft_rsm::transport::Streams;
-use raft_rsm::{Cluster, ClusterId, ConnectOptions, NodeId, Runtime, block_on};
+use raft_rsm::{Cluster, NodeId, Runtime, block_on};
+use test_cluster::{GROUP, Kind, Site, node_ids};
 
 struct Servers {
     tokio: tokio::runtime::Runtime,
@@ -40,34 +40,28 @@ impl StreamsUnderTest for Servers {
 }
 
 fn hosts_move_and_restore_a_group(servers: &Servers) {
-    const CLUSTER: ClusterId = ClusterId(7);
-    const GROUP: GroupId = GroupId(1);
     const RESTORED: GroupId = GroupId(2);
-    let ids = [1, 2, 3].map(NodeId);
-    let served = ids.map(|id| (id, servers.serve()));
-    let list = Cluster::new(served.iter().map(|(id, (_, address))| (*id, address))).unwrap();
-    let tokio = servers.tokio.handle();
-    let hosts = served.map(|(id, (streams, _))| {
-        let dir = tempfile::tempdir().unwrap();
-        let options =
-            HostOptions::new(CLUSTER, &list, id, dir.path()).machine(|_| Counter::default());
-        (block_on(options.tokio(tokio.clone()).streams(streams).serve()).unwrap(), dir)
-    });
-    let options = ConnectOptions::new(&list).cluster_id(CLUSTER).deadline(Duration::from_secs(60));
-    let client = options.tokio(tokio.clone()).streams((servers.streams)().0).connect_hosts();
+    let served = [1, 2, 3].map(|id| (id, servers.serve()));
+    let list = Cluster::new(served.iter().map(|(id, (_, address))| (NodeId(*id), address)));
+    let tokio = servers.tokio.handle().clone();
+    let streams = (servers.streams)().0;
+    let mut site = Site::stopped(Kind::Hosts, 3, |_| Counter::default());
+    site.set_connect_options(move |it| it.tokio(tokio.clone()).streams(streams.clone()));
+    site.set_list(list.unwrap());
+    for (id, (streams, _)) in served {
+        site.start_host(id, |it| it.tokio(servers.tokio.handle().clone()).streams(streams));
+    }
 
-    block_on(client.create::<Counter>(GROUP, &ids[..2])).unwrap();
-    assert_eq!(block_on(client.group::<Counter>(GROUP).propose_once(b"first", &5)), Ok(5));
-    block_on(client.place(GROUP, &ids[1..])).unwrap();
-    block_on(hosts[0].0.shutdown());
-    assert_eq!(block_on(client.group::<Counter>(GROUP).propose_once(b"second", &2)), Ok(7));
+    block_on(site.host_client.create::<Counter>(GROUP, &node_ids(&[1, 2]))).unwrap();
+    assert_eq!(block_on(site.client.propose_once(b"first", &5)), Ok(5));
+    block_on(site.host_client.place(GROUP, &node_ids(&[2, 3]))).unwrap();
+    site.stop(1);
+    assert_eq!(block_on(site.client.propose_once(b"second", &2)), Ok(7));
 
-    let folder = tempfile::tempdir().unwrap();
-    let backup = folder.path().join("backup");
-    block_on(client.group::<Counter>(GROUP).back_up(ids[1], &backup, |_, _| ())).unwrap();
-    block_on(hosts[1].0.restore::<Counter>(RESTORED, &backup)).unwrap();
-    assert_eq!(block_on(client.group::<Counter>(RESTORED).query(&())), Ok(7));
-    hosts[1..].iter().for_each(|(host, _)| block_on(host.shutdown()));
+    let backup = site.path("backup");
+    block_on(site.client.back_up(NodeId(2), &backup, |_, _| ())).unwrap();
+    block_on(site.hosts[&2].restore::<Counter>(RESTORED, &backup)).unwrap();
+    assert_eq!(block_on(site.host_client.group::<Counter>(RESTORED).query(&())), Ok(7));
 }
 
 macro_rules! suite {

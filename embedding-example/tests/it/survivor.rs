@@ -7,9 +7,9 @@ use std::sync::Arc;
 use embedding_example::counter::Counter;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
-use raft_rsm::storage::{Recovery, RedbStorage, Restore};
-use raft_rsm::{Client, Cluster, ConnectOptions, NodeId, ServeOptions, block_on};
-use test_support::eventually;
+use raft_rsm::storage::{Recovery, Restore};
+use raft_rsm::{Client, Cluster, NodeId, block_on};
+use test_cluster::{Kind, Site};
 
 fn rescue(
     client: &Client<Counter>,
@@ -29,22 +29,14 @@ fn rescue(
 
 #[test]
 fn backup_of_the_survivor_begins_a_new_cluster() {
-    let cluster: Cluster = test_support::free_members(2).parse().unwrap();
-    let [first, second, backup, new] = [(); 4].map(|()| tempfile::tempdir().unwrap());
-    let start = |id, dir: &Path| {
-        let options = ServeOptions::auto(&cluster, NodeId(id), dir);
-        block_on(options.own_storage(RedbStorage::factory()).serve(Counter::default())).unwrap()
-    };
-    let survivor = start(1, first.path());
-    let lost = start(2, second.path());
-    eventually("a command", || block_on(survivor.forwarding().propose_once(b"key", 5)).ok());
-    block_on(lost.shutdown());
+    let mut site = Site::<Counter>::new(Kind::OwnStorage, 2);
+    block_on(site.client.propose_once(b"key", &5)).unwrap();
+    site.stop(2);
 
-    let client = ConnectOptions::new(&cluster).connect();
-    let address = cluster.address(NodeId(1)).unwrap();
-    rescue(&client, NodeId(1), address, backup.path(), new.path()).unwrap();
-    block_on(survivor.shutdown());
-    let restored = start(1, new.path());
-    assert_eq!(eventually("the count", || block_on(restored.query(())).ok()), 5);
-    block_on(restored.shutdown());
+    let new_dir = site.path("new");
+    rescue(&site.client, NodeId(1), site.address(1), &site.path("backup"), &new_dir).unwrap();
+    site.wipe(1);
+    std::fs::rename(new_dir, site.path(1)).unwrap();
+    site.start(1);
+    assert_eq!(block_on(site.leader().query(())), Ok(5));
 }

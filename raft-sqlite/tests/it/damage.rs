@@ -9,7 +9,7 @@ use raft_sim::Random;
 use tempfile::TempDir;
 use test_support::short_or_long;
 
-use crate::cluster::{Nodes, stop, wait_for_stub};
+use crate::cluster::{Notes, new_cluster};
 use crate::{Machine, apply, query};
 
 const DUMP: &str = "SELECT * FROM notes";
@@ -215,24 +215,18 @@ fn torn_copy_of_a_page_in_the_write_ahead_log_is_no_damage() {
 
 #[test]
 fn nodes_repair_changed_bytes_one_at_a_time() {
-    let nodes = Nodes::new(3);
-    let mut running = Vec::from([1, 2, 3].map(|id| nodes.start(id, Begin::Anew)));
-    nodes.add(1..=100);
-    running.iter().for_each(wait_for_stub);
-    nodes.wait_for_file(1, "SELECT count(*) FROM notes", "100");
-    let expected = nodes.read(1, DUMP).unwrap();
+    let mut site = new_cluster(3);
+    site.add(1..=100);
+    site.wait_for_stubs(&[1, 2, 3]);
+    site.wait_for_file(1, "SELECT count(*) FROM notes", "100");
+    let expected = site.read(1, DUMP).unwrap();
     let mut random = Random::new(2);
     for _ in 0..short_or_long(3, 200) {
-        let raft = running.swap_remove(random.index(3));
-        let id = raft.status().id.0;
-        stop([raft]);
-        change_byte(&nodes.path(&format!("{id}/state/state.db")), |bytes| {
-            random.index(bytes.len())
-        });
-        let raft = nodes.start(id, Begin::Again);
-        let answer = || raft_rsm::block_on(raft.query(DUMP.to_owned())).ok();
+        let id = random.within(1..4);
+        site.stop(id);
+        change_byte(&site.path(id).join("state/state.db"), |bytes| random.index(bytes.len()));
+        site.begin(id, Begin::Again);
+        let answer = || raft_rsm::block_on(site.nodes[&id].query(DUMP.to_owned())).ok();
         assert_eq!(test_support::eventually("an answer", answer).unwrap(), expected);
-        running.push(raft);
     }
-    running.into_iter().for_each(|raft| stop([raft]));
 }

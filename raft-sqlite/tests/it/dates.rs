@@ -1,10 +1,13 @@
 //! The date in commands and in migrations.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::TestCluster;
-use raft_rsm::{StateMachine, block_on};
+use raft_rsm::{Client, StateMachine, block_on};
 use raft_sqlite::Sqlite;
+use test_cluster::patient_client;
 
 use crate::sql::migrations;
 use crate::{Machine, apply, as_released};
@@ -71,7 +74,10 @@ fn all_nodes_store_the_date_of_the_leader() {
     let has_date = |id: &_| cluster.node(*id).status().library_version >= 2;
     cluster.wait_until("the version of the library", || cluster.ids().iter().all(has_date));
     let insert = "INSERT INTO events DEFAULT VALUES".to_owned();
-    block_on(cluster.client().propose_once(b"name", &insert)).unwrap().unwrap();
+    let runtime = Arc::new(ThreadRuntime::new());
+    let client =
+        Client::<Sqlite<Seeded>>::new(cluster.network().connector(), runtime, patient_client());
+    block_on(client.propose_once(b"name", &insert)).unwrap().unwrap();
     let select = "SELECT unixepoch(at) FROM events".to_owned();
     let dates = |id| {
         test_support::eventually("an answer", || {

@@ -4,10 +4,10 @@
 use std::process::Command;
 use std::{env, fs};
 
-use raft_rsm::{Begin, ProposeError, block_on};
+use raft_rsm::{ProposeError, block_on};
 use test_support::{Ran, eventually, skip};
 
-use crate::cluster::Nodes;
+use crate::cluster::{Notes, new_cluster};
 
 const SMALL_DISK: &str = "RAFT_SQLITE_SMALL_DISK";
 
@@ -24,21 +24,22 @@ fn full_disk_refuses_commands_and_loses_none() {
     if !in_namespace("true").output().is_ok_and(|output| output.status.success()) {
         return skip("`unshare` cannot mount a tmpfs");
     }
-    let ran =
-        Ran::of(&mut in_namespace("exec \"$0\" --exact full_disk::on_small_disk --ignored")).ok();
+    let test = "exec \"$0\" --exact full_disk::on_small_disk --ignored";
+    let ran = Ran::of(in_namespace(test).env("TMPDIR", dir.path())).ok();
     assert!(ran.text().contains("1 passed"), "{}", ran.text());
 }
 
 #[test]
 #[ignore = "another test runs it as a process"]
 fn on_small_disk() {
-    let Ok(dir) = env::var(SMALL_DISK) else { return };
-    let mut nodes = Nodes::new(1);
-    nodes.dir = dir.into();
-    let raft = nodes.start(1, Begin::Anew);
-    let ballast = nodes.dir.join("ballast");
+    if env::var_os(SMALL_DISK).is_none() {
+        return;
+    }
+    let site = new_cluster(1);
+    let raft = &site.nodes[&1];
+    let ballast = site.path("ballast");
     fs::write(&ballast, vec![1; 14 << 20]).unwrap();
-    nodes.add(1..=3);
+    site.add(1..=3);
     // The command is short, so only the database finds the disk full.
     let large = "CREATE TABLE large AS SELECT zeroblob(5 * 1024 * 1024) AS content";
     assert_eq!(block_on(raft.propose(large.to_owned())), Ok(Ok(String::new())));
@@ -48,7 +49,6 @@ fn on_small_disk() {
     assert_eq!(block_on(raft.query(length.to_owned())), Ok(Ok("5242880|3".to_owned())));
 
     fs::remove_file(ballast).unwrap();
-    nodes.wait_for_file(1, length, "5242880|3");
-    nodes.add(1..=5);
-    block_on(raft.shutdown());
+    site.wait_for_file(1, length, "5242880|3");
+    site.add(1..=5);
 }

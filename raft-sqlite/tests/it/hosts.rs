@@ -1,120 +1,84 @@
 //! SQLite in the groups of hosts.
 
 use std::io::{Seek, SeekFrom, Write};
-use std::time::Duration;
 
-use raft_rsm::host::{GroupId, HostOptions};
-use raft_rsm::{ClusterId, ConnectOptions, NodeId, block_on};
+use raft_rsm::host::GroupId;
+use raft_rsm::{NodeId, block_on};
+use test_cluster::{GROUP, Kind, Site};
+use test_support::{TIME_LIMIT, eventually};
 
 use crate::Machine;
 
 #[test]
 fn group_keeps_its_rows_in_a_backup_a_move_and_a_restart() {
-    let list = test_support::free_members(2).parse().unwrap();
-    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let ids = [1, 2].map(NodeId);
-    let [old, new] = [1, 2].map(GroupId);
-    let backup = dirs[2].path().join("backup");
-    let start = |at: usize| {
-        HostOptions::new(ClusterId(1), &list, ids[at], dirs[at].path())
-            .machine(|_| <Machine>::default())
-            .serve()
-    };
-    let client = ConnectOptions::new(&list)
-        .deadline(Duration::from_secs(60))
-        .call_timeout(Duration::from_secs(20))
-        .connect_hosts();
-    let insert = async |group, text: &str| {
+    let mut site = Site::<Machine>::stopped(Kind::Hosts, 2, |_| Machine::default());
+    site.start(2);
+    site.found(&[1]);
+    let hosts = site.host_client.clone();
+    let restored = GroupId(2);
+    let backup = site.path("backup");
+    let insert = |group, text: &str| {
         let sql = format!(
             "INSERT INTO notes (text) VALUES ('{text}')\nSELECT text FROM notes ORDER BY id"
         );
-        client.group::<Machine>(group).session().propose(&sql).await.unwrap().unwrap()
+        block_on(hosts.group::<Machine>(group).session().propose(&sql)).unwrap().unwrap()
     };
-    block_on(async {
-        let first = start(0).await.unwrap();
-        let second = start(1).await.unwrap();
-        client.create::<Machine>(old, &ids[..1]).await.unwrap();
-        insert(old, "a").await;
-        client.group::<Machine>(old).snapshot(ids[0], Duration::from_secs(60)).await.unwrap();
-        insert(old, "b").await;
-        client.group::<Machine>(old).back_up(ids[0], &backup, |_, _| ()).await.unwrap();
-        client.restore(new, "texts", ids[0], &backup, |_, _| ()).await.unwrap();
-        assert_eq!(insert(new, "c").await, "a b c");
-        client.place(new, &ids[1..]).await.unwrap();
-        second.shutdown().await;
-        let second = start(1).await.unwrap();
-        assert_eq!([insert(old, "d").await, insert(new, "d").await], ["a b d", "a b c d"]);
-        first.shutdown().await;
-        second.shutdown().await;
-    });
+    insert(GROUP, "a");
+    block_on(site.client.snapshot(NodeId(1), TIME_LIMIT)).unwrap();
+    insert(GROUP, "b");
+    block_on(site.client.back_up(NodeId(1), &backup, |_, _| ())).unwrap();
+    block_on(hosts.restore(restored, "texts", NodeId(1), &backup, |_, _| ())).unwrap();
+    assert_eq!(insert(restored, "c"), "a b c");
+    block_on(hosts.place(restored, &[NodeId(2)])).unwrap();
+    site.restart(2);
+    assert_eq!([insert(GROUP, "d"), insert(restored, "d")], ["a b d", "a b c d"]);
 }
 
 #[test]
 fn running_host_rebuilds_a_damaged_database() {
-    let list = test_support::free_members(1).parse().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path())
-        .machine(|_| <Machine>::default());
-    let host = block_on(options.clone().serve()).unwrap();
-    let client = ConnectOptions::new(&list).deadline(Duration::from_secs(60)).connect_hosts();
-    block_on(client.create::<Machine>(GroupId(1), &[NodeId(1)])).unwrap();
-    let group = client.group::<Machine>(GroupId(1));
-    let read = |sql: &str| {
-        test_support::eventually(sql, || block_on(group.query(&sql.to_owned())).ok()?.ok())
-    };
+    let mut site = Site::<Machine>::new(Kind::Hosts, 1);
+    let group = site.client.clone();
+    let read = |sql: &str| eventually(sql, || block_on(group.query(&sql.to_owned())).ok()?.ok());
     let insert = "INSERT INTO notes (text) VALUES ('kept')".to_owned();
     block_on(group.propose_once(b"a", &insert)).unwrap().unwrap();
     assert_eq!(read("SELECT text FROM notes"), "kept");
     // The restart moves all pages into the main file, and empties the cache.
-    block_on(host.shutdown());
-    let host = block_on(options.serve()).unwrap();
+    site.restart(1);
     let page: u64 =
         read("SELECT rootpage FROM sqlite_schema WHERE name = 'notes'").parse().unwrap();
-    let first = host.group::<Machine>(GroupId(1)).unwrap();
-    let path = dir.path().join("groups/1/state/state.db");
+    let path = site.path("1/groups/1/state/state.db");
     let mut file = std::fs::File::options().write(true).open(path).unwrap();
     file.seek(SeekFrom::Start((page - 1) * 4096)).unwrap();
     file.write_all(&[0x55; 4096]).unwrap();
     drop(file);
     assert_eq!(read("SELECT text FROM notes NOT INDEXED"), "kept");
-    assert!(!first.status().running);
-    block_on(host.shutdown());
+    assert!(!site.nodes[&1].status().running);
 }
 
-/// Returns the number of this process's descriptors for files of databases below `dir`.
+/// Waits until this process has no descriptor for a file of a database of host 1.
 #[cfg(target_os = "linux")]
-fn open_databases(dir: &std::path::Path) -> usize {
-    let targets = std::fs::read_dir("/proc/self/fd")
-        .unwrap()
-        .filter_map(|it| it.ok()?.path().read_link().ok());
-    targets
-        .filter(|path| path.starts_with(dir) && path.to_string_lossy().contains("state.db"))
-        .count()
+fn wait_for_closed_files(site: &Site<Machine>) {
+    test_support::wait_until("closed files", || {
+        let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
+        let mut targets = descriptors.filter_map(|it| it.ok()?.path().read_link().ok());
+        !targets.any(|it| it.starts_with(site.path(1)) && it.to_string_lossy().contains("state.db"))
+    });
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 fn idle_group_closes_its_files_and_opens_them_again() {
-    let list = test_support::free_members(1).parse().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path());
-    let host = block_on(options.machine(|_| <Machine>::default()).serve()).unwrap();
-    let client = ConnectOptions::new(&list).deadline(Duration::from_secs(60)).connect_hosts();
-    block_on(client.create::<Machine>(GroupId(1), &[NodeId(1)])).unwrap();
-    let group = client.group::<Machine>(GroupId(1));
-    let rest = || {
-        test_support::eventually("closed files", || (open_databases(dir.path()) == 0).then_some(()))
-    };
+    let site = Site::<Machine>::new(Kind::Hosts, 1);
+    let group = &site.client;
     for count in ["1", "2"] {
         let insert = "INSERT INTO notes DEFAULT VALUES".to_owned();
         block_on(group.propose_once(count.as_bytes(), &insert)).unwrap().unwrap();
-        rest();
+        wait_for_closed_files(&site);
     }
     assert_eq!(
         block_on(group.query(&"SELECT count(*) FROM notes".to_owned())).unwrap().unwrap(),
         "2"
     );
-    block_on(host.shutdown());
 }
 
 #[cfg(target_os = "linux")]
@@ -123,7 +87,7 @@ mod many {
     use std::{env, fs};
 
     use futures::{StreamExt, stream};
-    use test_support::{eventually, is_long, short_or_long};
+    use test_support::{is_long, short_or_long};
 
     use super::*;
 
@@ -153,11 +117,9 @@ mod many {
         if env::var_os(ALONE).is_none() {
             return;
         }
-        let list = test_support::free_members(1).parse().unwrap();
-        let dir = tempfile::tempdir().unwrap();
-        let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path());
-        let host = block_on(options.machine(|_| <Machine>::default()).serve()).unwrap();
-        let client = ConnectOptions::new(&list).deadline(Duration::from_secs(60)).connect_hosts();
+        let mut site = Site::stopped(Kind::Hosts, 1, |_| Machine::default());
+        site.start(1);
+        let client = &site.host_client;
         let fill = async |id| {
             client.create::<Machine>(GroupId(id), &[NodeId(1)]).await.unwrap();
             let insert = "INSERT INTO notes DEFAULT VALUES\nSELECT count(*) FROM notes".to_owned();
@@ -167,12 +129,11 @@ mod many {
         let count = short_or_long(300, 10_000);
         let before_kib = resident_kib();
         block_on(stream::iter(0..count).for_each_concurrent(16, fill));
-        eventually("closed files", || (open_databases(dir.path()) == 0).then_some(()));
+        wait_for_closed_files(&site);
         let replica_kib = resident_kib().saturating_sub(before_kib) / count;
         println!("{count} groups sleep with {replica_kib} KiB each");
         // With few groups, the memory that they share hides that of each one.
         assert!(!is_long() || replica_kib <= REPLICA_KIB_MAX);
-        block_on(host.shutdown());
     }
 
     fn resident_kib() -> u64 {

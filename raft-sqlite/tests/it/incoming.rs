@@ -9,9 +9,10 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery, Restore};
 use raft_rsm::{Begin, Database, NodeId, StateMachine, StopReason, block_on};
+use test_cluster::Site;
 use test_support::eventually;
 
-use crate::cluster::{Nodes, stop, wait_for_stub};
+use crate::cluster::{Notes, new_cluster, stopped_site};
 use crate::{Machine, apply, query};
 
 const COUNT: &str = "SELECT count(*) FROM notes";
@@ -100,102 +101,94 @@ fn incomplete_image_leaves_the_database_and_no_file() {
 }
 
 /// Returns three stopped nodes. Node 3 has saved the leader's state, but has not stored the stub for it.
-fn stopped_before_the_stub() -> Nodes {
-    let nodes = Nodes::new(3);
-    let [one, two, three] = [1, 2, 3].map(|id| nodes.start(id, Begin::Anew));
-    nodes.add(1..=1);
-    nodes.wait_for_file(3, COUNT, "1");
-    eventually("the versions", || {
-        let status = three.status();
-        (status.version == 1 && status.library_version >= 3).then_some(())
-    });
-    stop([three]);
-    nodes.add(2..=150);
-    [&one, &two].into_iter().for_each(wait_for_stub);
-    stop([one, two]);
-    interrupt_transfer(&nodes, 1);
-    nodes
+fn stopped_before_the_stub() -> Site<Machine> {
+    let mut site = new_cluster(3);
+    site.add(1..=1);
+    site.wait_for_file(3, COUNT, "1");
+    site.wait_for(&[3], |status| status.version == 1 && status.library_version >= 3);
+    site.stop(3);
+    site.add(2..=150);
+    site.wait_for_stubs(&[1, 2]);
+    site.stop_all();
+    interrupt_transfer(&mut site, 1);
+    site
 }
 
 /// Node 3 has at most `old_count` notes before the transfer.
-fn interrupt_transfer(nodes: &Nodes, old_count: u32) {
+fn interrupt_transfer(site: &mut Site<Machine>, old_count: u32) {
     // This file keeps the node from storing any snapshot. The next start removes it.
-    let three = nodes.start(3, Begin::Again);
-    fs::write(nodes.path("3/snapshots/0.tmp"), "").unwrap();
-    let [one, two] = [1, 2].map(|id| nodes.start(id, Begin::Again));
+    site.begin(3, Begin::Again);
+    fs::write(site.path("3/snapshots/0.tmp"), "").unwrap();
+    (1..=2).for_each(|id| site.begin(id, Begin::Again));
     eventually("the leader's state", || {
-        nodes.read(3, COUNT)?.parse::<u32>().ok().filter(|it| *it > old_count)
+        site.read(3, COUNT)?.parse::<u32>().ok().filter(|it| *it > old_count)
     });
-    let reason = block_on(three.stopped());
+    let reason = site.stop_reason(3);
     assert!(matches!(reason, StopReason::Storage { .. }), "{reason}");
-    stop([one, two]);
+    site.stop_all();
 }
 
 #[test]
 fn follower_that_stops_before_its_stub_is_backed_up_and_recovered() {
-    let nodes = stopped_before_the_stub();
+    let mut site = stopped_before_the_stub();
     // A backup has the database only if the node has an older stub, so a second transfer is needed.
-    let three = nodes.start(3, Begin::Again);
-    wait_for_stub(&three);
-    stop([three]);
-    let others = [1, 2].map(|id| nodes.start(id, Begin::Again));
-    let before = others.each_ref().map(|it| it.status().last.index.0).into_iter().max().unwrap();
-    nodes.add(151..=300);
-    for node in &others {
-        eventually("a later stub", || node.status().snapshot.filter(|it| it.index.0 > before + 50));
-    }
-    stop(others);
-    interrupt_transfer(&nodes, 150);
+    site.begin(3, Begin::Again);
+    site.wait_for_stubs(&[3]);
+    site.stop(3);
+    (1..=2).for_each(|id| site.begin(id, Begin::Again));
+    let before = site.nodes.values().map(|it| it.status().last.index.0).max().unwrap();
+    site.add(151..=300);
+    site.wait_for(&[1, 2], |status| status.snapshot.is_some_and(|it| it.index.0 > before + 50));
+    site.stop_all();
+    interrupt_transfer(&mut site, 150);
 
-    let count: u64 = nodes.read(3, COUNT).unwrap().parse().unwrap();
-    let dir = nodes.path("3");
-    let [verified, unverified] = ["verified", "unverified"].map(|name| nodes.path(name));
+    let count: u64 = site.read(3, COUNT).unwrap().parse().unwrap();
+    let dir = site.path(3);
+    let [verified, unverified] = ["verified", "unverified"].map(|name| site.path(name));
     Inspection::back_up_with(&mut Machine::<1>::default(), &dir, &verified).unwrap();
     Inspection::back_up(&dir, &unverified).unwrap();
     for backup in [verified, unverified] {
-        let restored = nodes.path("restored");
+        let restored = site.path("restored");
         Restore::begin(&restored).unwrap().copy(&backup).unwrap();
-        assert_goes_on_from(&recover(&restored), count);
+        assert_goes_on_from(recover(&restored), count);
     }
-    assert_goes_on_from(&recover(&dir), count);
+    assert_goes_on_from(recover(&dir), count);
 }
 
 /// Moves `survivor` into a new cluster, as the directory of its only node.
-fn recover(survivor: &Path) -> Nodes {
-    let nodes = Nodes::new(1);
-    let dir = nodes.path("1");
+fn recover(survivor: &Path) -> Site<Machine> {
+    let site = stopped_site(1);
+    let dir = site.path(1);
     fs::rename(survivor, &dir).unwrap();
     let recovery = Recovery::open(dir, Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
-    block_on(block_on(recovery).unwrap().begin_cluster_as(NodeId(1), &nodes.cluster)).unwrap();
-    nodes
+    block_on(block_on(recovery).unwrap().begin_cluster_as(NodeId(1), site.list())).unwrap();
+    site
 }
 
-fn assert_goes_on_from(nodes: &Nodes, count: u64) {
-    let one = nodes.start(1, Begin::Again);
-    nodes.wait_for_file(1, COUNT, &count.to_string());
-    nodes.add(count..=count + 1);
-    nodes.wait_for_file(1, COUNT, &(count + 1).to_string());
-    stop([one]);
+fn assert_goes_on_from(mut site: Site<Machine>, count: u64) {
+    site.begin(1, Begin::Again);
+    site.wait_for_file(1, COUNT, &count.to_string());
+    site.add(count..=count + 1);
+    site.wait_for_file(1, COUNT, &(count + 1).to_string());
 }
 
 /// If the node kept its database, new nodes would apply the whole log and get another state.
 #[test]
 fn recovery_before_the_first_stub_keeps_only_the_log() {
-    let nodes = recover(&stopped_before_the_stub().path("3"));
-    let error = nodes.serve::<1>(1, Begin::Again).unwrap_err().to_string();
+    let mut site = recover(&stopped_before_the_stub().path(3));
+    let error = site.refusal();
     assert!(error.contains("which the log does not have; move"), "{error}");
-    fs::rename(nodes.path("1/state"), nodes.path("received")).unwrap();
-    assert_goes_on_from(&nodes, 1);
+    fs::rename(site.path("1/state"), site.path("received")).unwrap();
+    assert_goes_on_from(site, 1);
 }
 
 #[test]
 fn follower_that_stops_before_its_stub_starts_again() {
-    let nodes = stopped_before_the_stub();
+    let mut site = stopped_before_the_stub();
     // The node needs no second transfer.
-    let three = nodes.start(3, Begin::Again);
-    wait_for_stub(&three);
-    let [one, two] = [1, 2].map(|id| nodes.start(id, Begin::Again));
-    nodes.add(150..=151);
-    nodes.wait_for_file(3, COUNT, "151");
-    stop([one, two, three]);
+    site.begin(3, Begin::Again);
+    site.wait_for_stubs(&[3]);
+    (1..=2).for_each(|id| site.begin(id, Begin::Again));
+    site.add(150..=151);
+    site.wait_for_file(3, COUNT, "151");
 }

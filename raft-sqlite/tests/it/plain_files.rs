@@ -11,7 +11,7 @@ use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, export, import};
 use test_support::eventually;
 
-use crate::cluster::{Nodes, stop};
+use crate::cluster::{Notes, stopped_site};
 use crate::{MIGRATIONS, Texts, rows, schema};
 
 fn create(file: &Path, sql: &str) {
@@ -20,33 +20,32 @@ fn create(file: &Path, sql: &str) {
 
 #[test]
 fn imported_file_reaches_a_new_node_and_is_exported() {
-    let nodes = Nodes::new(2);
+    let mut site = stopped_site(2);
     let settings = "PRAGMA page_size = 1024; PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL";
     let content = "INSERT INTO notes VALUES (1, 'imported'); ANALYZE;
         CREATE TABLE words (word REFERENCES notes DEFERRABLE INITIALLY DEFERRED);
         INSERT INTO words (rowid) VALUES (7)";
-    create(&nodes.path("old.db"), &format!("{settings}; {}; {content}", MIGRATIONS[0]));
-    import::<Texts>(&nodes.path("old.db"), &nodes.path("1")).unwrap();
-    assert!(Inspection::of(&nodes.path("1")).unwrap().damage.is_none());
+    create(&site.path("old.db"), &format!("{settings}; {}; {content}", MIGRATIONS[0]));
+    import::<Texts>(&site.path("old.db"), &site.path(1)).unwrap();
+    assert!(Inspection::of(&site.path(1)).unwrap().damage.is_none());
     let recovery =
-        Recovery::open(nodes.path("1"), Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
-    block_on(block_on(recovery).unwrap().begin_cluster(&nodes.cluster)).unwrap();
+        Recovery::open(site.path(1), Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+    block_on(block_on(recovery).unwrap().begin_cluster(site.list())).unwrap();
 
-    let one = nodes.start(1, Begin::Again);
-    let two = nodes.start(2, Begin::Join);
-    let member =
-        raft_rsm::raft_core::Member::new(NodeId(2), nodes.cluster.address(NodeId(2)).unwrap());
+    site.begin(1, Begin::Again);
+    site.begin(2, Begin::Join);
+    let member = raft_rsm::raft_core::Member::new(NodeId(2), site.address(2));
     eventually("the second voter", || {
-        block_on(one.change_membership(MembershipChange::AddVoter(member.clone()))).ok()
+        block_on(site.nodes[&1].change_membership(MembershipChange::AddVoter(member.clone()))).ok()
     });
-    nodes.add(2..=3);
-    nodes.wait_for_file(2, "SELECT count(*), min(id) FROM notes", "3|1");
-    block_on(nodes.client.back_up(NodeId(2), &nodes.path("backup"), |_, _| ())).unwrap();
-    stop([one, two]);
+    site.add(2..=3);
+    site.wait_for_file(2, "SELECT count(*), min(id) FROM notes", "3|1");
+    block_on(site.client.back_up(NodeId(2), &site.path("backup"), |_, _| ())).unwrap();
+    site.stop_all();
 
     for (source, name) in [("backup", "a.db"), ("1", "b.db")] {
-        export::<Texts>(&nodes.path(source), &nodes.path(name)).unwrap();
-        let file = Connection::open(nodes.path(name)).unwrap();
+        export::<Texts>(&site.path(source), &site.path(name)).unwrap();
+        let file = Connection::open(site.path(name)).unwrap();
         assert_eq!(rows(&file, "SELECT rowid FROM words").unwrap(), "7");
         assert_eq!(
             rows(&file, "SELECT name FROM sqlite_schema WHERE type = 'table'").unwrap(),
@@ -58,7 +57,7 @@ fn imported_file_reaches_a_new_node_and_is_exported() {
             "3|imported"
         );
         assert!(
-            export::<Texts>(&nodes.path(source), &nodes.path(name))
+            export::<Texts>(&site.path(source), &site.path(name))
                 .unwrap_err()
                 .to_string()
                 .contains("exists")

@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use raft_rsm::{Begin, Context, NodeId, QueryError, Raft, ServeOptions, block_on};
+use raft_rsm::{Begin, Context, QueryError, Raft, block_on};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
-use test_support::{eventually, free_members};
+use test_cluster::{Kind, Site, connect_options};
+use test_support::eventually;
 
 use crate::rows;
 
@@ -49,17 +50,10 @@ fn with_node(
     request_timeout: Duration,
     test: impl FnOnce(&Raft<Sqlite<Search>>, &raft_rsm::Cluster),
 ) {
-    let list = free_members(1).parse().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let options = ServeOptions::new(&list, NodeId(1), dir.path(), Begin::Anew);
-    let raft = block_on(
-        options.options(|it| it.request_timeout = request_timeout).serve(Sqlite::default()),
-    )
-    .unwrap();
-    eventually("a leader", || raft.leadership());
-    test(&raft, &list);
-    assert!(raft.status().running);
-    block_on(raft.shutdown());
+    let mut site = Site::stopped(Kind::Files, 1, |_| Sqlite::default());
+    site.set_options(move |it| it.request_timeout = request_timeout).begin(1, Begin::Anew);
+    test(site.leader(), site.list());
+    assert_eq!(site.running(), 1);
 }
 
 #[track_caller]
@@ -90,10 +84,8 @@ fn endless_subscription_delays_no_command_and_ends_with_its_caller() {
 #[test]
 fn query_ends_when_its_client_disconnects() {
     with_node(HOUR, |_, list| {
-        let client = raft_rsm::ConnectOptions::new(list)
-            .deadline(HOUR)
-            .call_timeout(HOUR)
-            .connect::<Sqlite<Search>>();
+        let client =
+            connect_options(list).deadline(HOUR).call_timeout(HOUR).connect::<Sqlite<Search>>();
         let mut query = client.query(&Some(1)).boxed();
         eventually("the query", || {
             assert!((&mut query).now_or_never().is_none());

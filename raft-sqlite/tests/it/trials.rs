@@ -2,17 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
 
-use raft_rsm::host::{GroupId, HostOptions};
 use raft_rsm::testing::while_in_force;
-use raft_rsm::{
-    Begin, ClusterId, ConnectOptions, Database, NodeId, Raft, ServeOptions, StateMachine, block_on,
-};
+use raft_rsm::{Begin, Database, NodeId, Raft, StateMachine, block_on};
 use raft_sqlite::{SqlMachine, Sqlite};
+use test_cluster::{GROUP, Kind, Site};
 use test_support::{SetOnDrop, eventually};
 
-use crate::cluster::Nodes;
+use crate::cluster::Notes;
 use crate::sql::{CONTEXT, migrations};
 use crate::{MIGRATIONS, Machine};
 
@@ -88,20 +85,19 @@ fn trial_that_has_ended_its_process_fails_once() {
     assert_eq!([trial(), trial()], [Ok(()), Ok(())]);
 }
 
-fn start<M: SqlMachine>(nodes: &Nodes, id: u64, begin: Begin) -> Raft<Sqlite<M>> {
-    let options = ServeOptions::new(&nodes.cluster, NodeId(id), nodes.path(&id.to_string()), begin);
-    block_on(options.serve(Sqlite::default())).unwrap()
+fn start<M: SqlMachine>(site: &Site<Machine>, id: u64, begin: Begin) -> Raft<Sqlite<M>> {
+    block_on(site.begin_options(id, begin).serve(Sqlite::default())).unwrap()
 }
 
-fn replace<M: SqlMachine>(nodes: &Nodes, old: Raft<impl StateMachine>) -> Raft<Sqlite<M>> {
+fn replace<M: SqlMachine>(site: &Site<Machine>, old: Raft<impl StateMachine>) -> Raft<Sqlite<M>> {
     block_on(old.shutdown());
-    start(nodes, old.status().id.0, Begin::Again)
+    start(site, old.status().id.0, Begin::Again)
 }
 
 #[test]
 fn writes_go_on_until_a_corrected_migration_is_in_force() {
-    let nodes = &Nodes::new(3);
-    let old = [1, 2, 3].map(|id| start::<Old>(nodes, id, Begin::Anew));
+    let site = &Site::stopped(Kind::Files, 3, |_| Machine::default());
+    let old = [1, 2, 3].map(|id| start::<Old>(site, id, Begin::Anew));
     let added = AtomicU64::new(0);
     let is_over = AtomicBool::new(false);
     let wait_for_writes = || {
@@ -112,19 +108,19 @@ fn writes_go_on_until_a_corrected_migration_is_in_force() {
         let _ends_writer = SetOnDrop(&is_over);
         scope.spawn(|| {
             for id in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                nodes.add(id..=id);
+                site.add(id..=id);
                 added.store(id, Ordering::Relaxed);
             }
         });
         wait_for_writes();
-        let [one, two, three] = old.map(|it| replace::<Faulty>(nodes, it));
+        let [one, two, three] = old.map(|it| replace::<Faulty>(site, it));
         let failure_at =
-            |id| block_on(nodes.client.status(NodeId(id))).ok()?.migration_trial?.failure;
+            |id| block_on(site.client.status(NodeId(id))).ok()?.migration_trial?.failure;
         assert!(eventually("the trial", || (1..=3).find_map(failure_at)).contains(STAMP));
-        let one = replace::<Old>(nodes, one);
+        let one = replace::<Old>(site, one);
         wait_for_writes();
         let corrected: [Raft<Sqlite<Corrected>>; 3] =
-            [replace(nodes, one), replace(nodes, two), replace(nodes, three)];
+            [replace(site, one), replace(site, two), replace(site, three)];
         eventually("version 2", || {
             corrected.iter().all(|it| it.status().version == 2).then_some(())
         });
@@ -133,36 +129,26 @@ fn writes_go_on_until_a_corrected_migration_is_in_force() {
     });
     let expected = format!("{}|1", added.into_inner());
     for id in 1..=3 {
-        nodes.wait_for_file(id, "SELECT count(*), count(added) > 0 FROM notes", &expected);
+        site.wait_for_file(id, "SELECT count(*), count(added) > 0 FROM notes", &expected);
     }
     corrected.iter().for_each(|it| block_on(it.shutdown()));
 }
 
 #[test]
 fn restarted_host_repeats_a_failed_trial_on_the_mended_data() {
-    let nodes = Nodes::new(1);
-    let id = NodeId(1);
-    let options = || HostOptions::new(ClusterId(1), &nodes.cluster, id, &nodes.dir);
-    let client =
-        ConnectOptions::new(&nodes.cluster).deadline(Duration::from_secs(60)).connect_hosts();
-    let group = client.group::<Machine>(GroupId(1));
+    let mut old = Site::<Sqlite<Old>>::new(Kind::Hosts, 1);
+    let group = old.host_client.group::<Machine>(GROUP);
     let run =
         |sql: &str| block_on(group.propose_once(sql.as_bytes(), &sql.to_owned())).unwrap().unwrap();
-    let status = || block_on(group.status(id)).ok();
-    let upgrade = || block_on(options().machine(|_| Sqlite::<Faulty>::default()).serve()).unwrap();
-
-    let host = block_on(options().machine(|_| Sqlite::<Old>::default()).serve()).unwrap();
-    block_on(client.create::<Machine>(GroupId(1), &[id])).unwrap();
     run(INSERT);
-    block_on(host.shutdown());
-    let host = upgrade();
-    eventually("the trial", || status()?.migration_trial?.failure);
+    old.stop(1);
+    let mut site = old.for_program(|_| Sqlite::<Faulty>::default());
+    site.start(1);
+    site.wait_for(&[1], |status| status.migration_trial.iter().any(|it| it.failure.is_some()));
     eventually("the warning", || {
-        host.status().attention.pop()?.warning.filter(|it| it.contains(STAMP))
+        site.hosts[&1].status().attention.pop()?.warning.filter(|it| it.contains(STAMP))
     });
     run("DELETE FROM notes");
-    block_on(host.shutdown());
-    let host = upgrade();
-    eventually("version 2", || status().filter(|it| it.version == 2));
-    block_on(host.shutdown());
+    site.restart(1);
+    site.wait_for(&[1], |status| status.version == 2);
 }
