@@ -7,24 +7,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{self, ExitCode};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
 use futures::future::try_join_all;
 use raft_rsm::{Client, block_on};
-use test_support::{ProcessCluster, Ran, eventually};
+use test_support::{ProcessCluster, Ran, act_as_main, eventually};
 
 use crate::{Command, Queue};
 
-const LINE: &str = "JOBS_COMMAND_LINE";
+const MAIN: &str = "tests::jobs_processes::program";
 
 #[test]
 #[ignore = "another test runs it as a process"]
 fn program() {
-    let Ok(line) = std::env::var(LINE) else { return };
-    let code = crate::service().run_with(line.split(' ').map(Into::into));
-    process::exit((code != ExitCode::SUCCESS).into());
+    act_as_main("jobs", |args| crate::service().run_with(args));
 }
 
 #[derive(Clone, Debug)]
@@ -118,7 +115,7 @@ struct Site {
 impl Site {
     fn new() -> Site {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let cluster = ProcessCluster::new(3);
+        let cluster = ProcessCluster::with_directories(3);
         let webhook = format!("http://{}", listener.local_addr().unwrap());
         let receiver = Arc::<Mutex<Receiver>>::default();
         let shared = Arc::clone(&receiver);
@@ -129,20 +126,12 @@ impl Site {
             }
         });
         let client = raft_rsm::connect(&cluster.members.parse().unwrap());
-        (1..=3).for_each(|id| cluster.test_dir().create_data(id));
         Site { cluster, webhook, receiver, client, jobs: BTreeMap::new() }
-    }
-
-    fn command(&self, line: &str) -> process::Command {
-        let mut command = self.cluster.test_dir().ignored_test("tests::jobs_processes::program");
-        command.env(LINE, format!("jobs {line} --cluster {}", self.cluster.members));
-        command
     }
 
     fn start(&mut self, id: usize) {
         let line = format!("node --auto --id {id} --data node{id} --webhook {}/{id}", self.webhook);
-        let mut command = self.command(&line);
-        self.cluster.spawn(id, &mut command);
+        self.cluster.spawn(id, &mut self.cluster.own_program(MAIN, &line));
     }
 
     /// Adds `count` jobs at once, and returns the id of one of them.
@@ -174,7 +163,9 @@ impl Site {
         eventually("a call of another node", || {
             if fault == Fault::Transfer {
                 // A transfer can fail on a slow machine, and is then repeated.
-                Ran::of(&mut self.command(&format!("transfer --to {}", old % 3 + 1)));
+                Ran::of(
+                    &mut self.cluster.own_program(MAIN, &format!("transfer --to {}", old % 3 + 1)),
+                );
             }
             let id = self.add("plain", 1);
             (self.accepted(id).node != old).then_some(())

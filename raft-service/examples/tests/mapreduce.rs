@@ -2,17 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::process::{self, ExitCode};
+use std::process;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use raft_rsm::{Context, LogIndex, StateMachine, Term};
-use test_support::{Process, ProcessCluster, Ran, eventually};
+use test_support::{Process, ProcessCluster, Ran, act_as_main, eventually};
 
 use super::{ATTEMPTS_MAX, Attempt, Coordinator, JOBS_MAX, Plan, Query, Response, Step};
-
-const LINE: &str = "MAPREDUCE_COMMAND_LINE";
 
 fn plan() -> Arc<Plan> {
     Arc::new(Plan { inputs: vec!["a".into()], parts: 1, scratch: "b".into(), timeout_ms: 1000 })
@@ -59,19 +57,14 @@ fn full_coordinator_forgets_only_an_ended_job() {
 #[test]
 #[ignore = "another test runs it as a process"]
 fn program() {
-    let Ok(line) = std::env::var(LINE) else { return };
-    let code = crate::service().run_with(line.split(' ').map(Into::into));
-    process::exit((code != ExitCode::SUCCESS).into());
+    act_as_main("mapreduce", |args| crate::service().run_with(args));
 }
 
 fn command(cluster: &ProcessCluster, line: &str) -> process::Command {
-    let mut command = cluster.test_dir().ignored_test("tests::program");
-    command.env(LINE, format!("mapreduce {line} --cluster {}", cluster.members));
-    command
+    cluster.own_program("tests::program", line)
 }
 
 fn start(cluster: &mut ProcessCluster) {
-    cluster.test_dir().create_data(1);
     cluster.spawn(1, &mut command(cluster, "node --auto --id 1 --data node1"));
 }
 
@@ -87,7 +80,7 @@ fn count_sequentially(texts: &[&str]) -> String {
 #[test]
 #[cfg_attr(windows, ignore = "it needs a named pipe")]
 fn job_with_killed_worker_equals_a_sequential_run() {
-    let mut cluster = ProcessCluster::new(1);
+    let mut cluster = ProcessCluster::with_directories(1);
     let dir = cluster.dir().to_owned();
     let texts = [include_str!("../mapreduce.rs"), include_str!("mapreduce.rs"), "", "Grüße, job"];
     for (name, text) in ["a", "b", "c", "d"].into_iter().zip(texts) {
@@ -97,9 +90,9 @@ fn job_with_killed_worker_equals_a_sequential_run() {
     let pipe = dir.join("pipe");
     assert!(process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
     start(&mut cluster);
-    let line = "count a pipe c d --output words --task-timeout-ms 1000 --timeout 120";
+    let line = "count a pipe c d --output words --task-timeout-ms 1000";
     let count = Process::start(&mut command(&cluster, line));
-    let worker = Process::start(&mut command(&cluster, "worker --timeout 120"));
+    let worker = Process::start(&mut command(&cluster, "worker"));
     let writer = thread::spawn(|| File::options().write(true).open(pipe).unwrap());
     eventually("the worker's read", || writer.is_finished().then_some(()));
     worker.signal("KILL");
@@ -108,25 +101,23 @@ fn job_with_killed_worker_equals_a_sequential_run() {
     fs::rename(dir.join("b"), dir.join("pipe")).unwrap();
 
     // The coordinator dies too, and continues from a snapshot.
-    let snapshot = Ran::of(&mut command(&cluster, "snapshot --timeout 120"));
-    assert_eq!(snapshot.code, Some(0), "{}", snapshot.stderr);
+    Ran::of(&mut command(&cluster, "snapshot")).ok();
     cluster.kill(1);
     start(&mut cluster);
 
-    let _workers = [(); 2].map(|()| Process::start(&mut command(&cluster, "worker --timeout 120")));
-    let ran = count.end();
-    assert_eq!(ran.code, Some(0), "{}", ran.stderr);
-    assert_eq!(fs::read_to_string(dir.join("words")).unwrap(), count_sequentially(&texts));
+    let _workers = [(); 2].map(|()| Process::start(&mut command(&cluster, "worker")));
+    count.end().ok();
+    assert_eq!(cluster.read("words"), count_sequentially(&texts));
 }
 
 #[test]
 fn failed_job_names_its_input_and_keeps_the_old_output() {
-    let mut cluster = ProcessCluster::new(1);
+    let mut cluster = ProcessCluster::with_directories(1);
     fs::write(cluster.dir().join("binary"), [0xff]).unwrap();
     fs::write(cluster.dir().join("words"), "old").unwrap();
     start(&mut cluster);
-    let _worker = Process::start(&mut command(&cluster, "worker --timeout 120"));
-    let ran = Ran::of(&mut command(&cluster, "count binary --output words --timeout 120"));
+    let _worker = Process::start(&mut command(&cluster, "worker"));
+    let ran = Ran::of(&mut command(&cluster, "count binary --output words"));
     assert!(ran.code == Some(1) && ran.stderr.contains("binary: "), "{}", ran.stderr);
-    assert_eq!(fs::read_to_string(cluster.dir().join("words")).unwrap(), "old");
+    assert_eq!(cluster.read("words"), "old");
 }

@@ -6,80 +6,73 @@ use std::thread;
 use std::time::Duration;
 
 use raft_rsm::host::GroupId;
-use raft_rsm::{Client, Cluster, ConnectOptions, NodeId, block_on};
+use raft_rsm::{Client, Cluster, NodeId, block_on};
 use raft_service::Service;
-use test_support::{Process, TIME_LIMIT, eventually};
+use test_cluster::connect_options;
+use test_support::{ProcessCluster, eventually, wait_until};
 
-use crate::hosts::Hosts;
-use crate::processes::{Counter, LINE, Query, STRICT, Site, exit_after};
+use crate::hosts::{Hosts, host_program, new_hosts};
+use crate::processes::{Counter, Programs, Query, Run, STRICT, exit_after, start};
 
 const REFUSAL: &str = "gives other responses";
 
 struct Supervised {
     command: Command,
-    process: Process,
     /// The last line of each run of `command` that has ended by itself.
     errors: Vec<String>,
 }
 
 struct Supervisor {
     nodes: Vec<Supervised>,
-    site: Site,
+    site: ProcessCluster,
     client: Client<Counter>,
 }
 
 impl Supervisor {
     fn new(count: usize) -> Supervisor {
-        let site = Site::new(count);
-        let cluster: Cluster = site.list(count).parse().unwrap();
-        let client = ConnectOptions::new(&cluster).deadline(TIME_LIMIT).connect();
+        let site = ProcessCluster::with_directories(count);
+        let client = connect_options(site.members.parse::<Cluster>().unwrap()).connect();
         let mut supervisor = Supervisor { nodes: Vec::new(), site, client };
         (1..=count).for_each(|id| supervisor.deploy(id, false, ""));
         supervisor.wait_until_safe();
         supervisor
     }
 
-    fn list(&self) -> String {
-        self.site.list(self.site.addresses.len())
-    }
-
     /// Kills the node if it runs, and starts the chosen program.
     fn deploy(&mut self, id: usize, is_strict: bool, options: &str) {
+        self.site.kill(id);
         if id <= self.nodes.len() {
             self.nodes.remove(id - 1);
         }
         // Node 3 must not lead, because a stricter leader gives wrong responses until it is outvoted.
         let timeout_ms = if id == 3 { 3000 } else { 500 };
-        let mut command = self.site.service(&format!(
-            "node --auto --id {id} --data node{id} --cluster {} --check-entries 16 --heartbeat-ms 100 \
-             --election-timeout-ms {timeout_ms} --priority {}{options}",
-            self.list(),
+        let mut command = self.site.node_command(id, &format!(
+            "--auto --check-entries 16 --heartbeat-ms 100 --election-timeout-ms {timeout_ms} --priority {}{options}",
             u8::from(id != 3),
         ));
         command.envs(is_strict.then_some((STRICT, "1")));
-        let process = self.site.start(&format!("node{id}"), &mut command);
-        self.nodes.insert(id - 1, Supervised { command, process, errors: Vec::new() });
+        self.site.spawn(id, &mut command);
+        self.nodes.insert(id - 1, Supervised { command, errors: Vec::new() });
     }
 
     fn supervise_until(&mut self, goal: &str, is_reached: impl Fn(&Supervisor) -> bool) {
-        eventually(goal, || {
+        wait_until(goal, || {
             for (id, node) in (1..).zip(&mut self.nodes) {
-                if !node.process.runs() {
-                    let log = self.site.read(&format!("node{id}.log"));
-                    assert_eq!(node.process.wait(), 2, "{log}");
+                if !self.site.node(id).runs() {
+                    let log = self.site.node(id).logged();
+                    assert_eq!(self.site.node(id).wait(), 2, "{log}");
                     node.errors.extend(log.lines().last().map(str::to_owned));
-                    node.process = self.site.start(&format!("node{id}"), &mut node.command);
+                    self.site.spawn(id, &mut node.command);
                 }
             }
-            is_reached(self).then_some(())
+            is_reached(self)
         });
     }
 
     /// Returns the exit code and the stderr of `status --check`.
     fn check(&self) -> (i32, String) {
-        let line = format!("status --check --cluster {}", self.list());
-        let (code, _, stderr) = self.site.run(&mut self.site.raftctl(&line), "");
-        (code, stderr)
+        let ran = self.site.raftctl("status --check").run();
+        (ran.code.unwrap(), ran.stderr)
     }
 
     fn wait_until_safe(&mut self) {
@@ -90,8 +83,8 @@ impl Supervisor {
     fn wait_for_trial(&mut self, id: usize, code: i32) {
         let line = format!("inspect --data node{id} --try-restore --json");
         self.supervise_until("a trial that notices the change", |it| {
-            let ran = it.site.run(it.site.service(&line).env(STRICT, "1"), "");
-            ran.0 == code && ran.1.contains(REFUSAL) && ran.2.contains(REFUSAL)
+            let ran = it.site.service(&line).env(STRICT, "1").run();
+            ran.code == Some(code) && ran.text().contains(REFUSAL) && ran.stderr.contains(REFUSAL)
         });
     }
 
@@ -192,56 +185,45 @@ fn single_node_only_warns_of_a_replay_that_differs() {
 
 #[test]
 fn restore_removes_a_baseline_that_was_left_behind() {
-    let cluster = Supervisor::new(1);
-    let site = &cluster.site;
-    let list = cluster.list();
-    site.json(&mut site.raftctl(&format!("backup --to copy --json --timeout 60 --cluster {list}")));
-    let left = site.path("emptied/.baseline");
+    let mut site = Supervisor::new(1).site;
+    site.raftctl("backup --to copy --json").json();
+    let left = site.dir().join("emptied/.baseline");
     std::fs::create_dir(site.path("emptied")).unwrap();
     eventually("a baseline", || std::fs::copy(site.path("node1/.baseline"), &left).ok());
-    drop(cluster.nodes);
-    site.json(
-        &mut site.raftctl(&format!("restore --from copy --data emptied --members {list} --json")),
-    );
+    site.kill(1);
+    site.raftctl(&format!("restore --from copy --data emptied --members {} --json", site.members))
+        .json();
     assert!(!left.exists());
 }
 
 #[test]
 fn outvoted_replica_fails_the_check_of_hosts() {
-    let hosts = Hosts::new(3);
-    let site = &hosts.site;
-    let start = |id, is_strict: bool| {
-        let mut command = site.program("changed_program::host_main", &format!("host --id {id}"));
-        command.env("RAFT_CONFIG", "hosts.toml").env("RAFT_CLUSTER_ID", "00000000000000aa");
-        let host =
-            site.start(&format!("host{id}"), command.envs(is_strict.then_some((STRICT, "1"))));
-        site.wait_for(&format!("host{id}.out"), "ready");
-        host
+    let mut hosts = new_hosts(3);
+    let deploy = |hosts: &mut ProcessCluster, id, is_strict: bool| {
+        let mut command =
+            host_program(hosts, "changed_program::host_main", &format!("host --id {id}"));
+        command.envs(is_strict.then_some((STRICT, "1")));
+        start(hosts, id, command);
     };
-    let check = || site.run(&mut hosts.own("hosts --check"), "");
-    let _others = [1, 2].map(|id| start(id, false));
-    let mut third = start(3, true);
+    (1..=3).for_each(|id| deploy(&mut hosts, id, id == 3));
     hosts.json("group create 1 --machine counter --on 1,2,3");
     let session = hosts.client().group::<Counter>(GroupId(1)).session();
     for _ in 0..8 {
         block_on(session.propose(&-1)).unwrap();
     }
     for is_strict in [true, false] {
-        site.wait_for("host3.log", "has diverged from the majority");
-        let (code, stdout, _) = check();
-        assert_eq!(code, 1, "{stdout}");
-        drop(third);
-        third = start(3, is_strict);
+        hosts.node(3).logs(&["has diverged from the majority"]);
+        hosts.own("hosts --check").fails(1, "");
+        deploy(&mut hosts, 3, is_strict);
     }
-    eventually("a check that passes", || (check().0 == 0).then_some(()));
+    wait_until("a check that passes", || hosts.own("hosts --check").run().code == Some(0));
 }
 
 #[test]
 #[ignore = "other tests run it as a process"]
 fn host_main() {
-    let Ok(line) = std::env::var(LINE) else { return };
     let service = Service::host(|host| {
         host.machine(|_| Counter(0)).options(|_, options| options.divergence_check_entries = 4)
     });
-    exit_after(service, &line);
+    exit_after(service);
 }

@@ -1,18 +1,20 @@
 //! The operator reaches the nodes only through forwarded ports, which the nodes cannot dial.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use raft_rsm::Begin;
 use raft_rsm::transport::Streams;
-use raft_rsm::{Begin, Cluster, NodeId, Raft, ServeOptions};
-use test_support::eventually;
+use test_cluster::{Elections, Kind, Site};
+use test_support::{ProcessCluster, eventually};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 
-use crate::processes::Site;
+use crate::processes::{Programs, Run};
 
 /// A connection with the traits that [`Streams`] needs.
 struct Stream(TcpStream);
@@ -47,76 +49,55 @@ impl futures::AsyncWrite for Stream {
     }
 }
 
-/// Two nodes with the addresses of `site`. No port is open there, so only the nodes' streams reach these addresses.
-struct Network {
-    nodes: [Raft<()>; 2],
-    forwarded: [String; 2],
-    _tokio: Runtime,
-    site: Site,
-}
-
-impl Network {
-    fn start() -> Network {
-        let site = Site::new(2);
-        let tokio = Runtime::new().unwrap();
-        let cluster: Cluster = site.list(2).parse().unwrap();
-        let listeners =
-            [1, 2].map(|id| (id, tokio.block_on(TcpListener::bind("127.0.0.1:0")).unwrap()));
-        let ports = listeners.each_ref().map(|(_, it)| it.local_addr().unwrap());
-        let nodes = listeners.map(|(id, listener)| {
-            let inside = cluster.clone();
-            let streams = Streams::new(move |address| {
-                let port = inside.addresses().position(|(_, it)| it == address).map(|at| ports[at]);
-                async move {
-                    TcpStream::connect(port.ok_or(io::ErrorKind::ConnectionRefused)?)
-                        .await
-                        .map(Stream)
-                }
-            });
-            let options = ServeOptions::new(
-                &cluster,
-                NodeId(id),
-                site.path(&format!("node{id}")),
-                Begin::Anew,
-            )
-            .streams(streams.clone())
-            .tokio(tokio.handle().clone());
-            tokio.spawn(async move {
-                while let Ok((stream, _)) = listener.accept().await {
-                    streams.accept(Stream(stream));
-                }
-            });
-            options.serve(())
+/// Starts two nodes, of which node 1 leads. No port is open at their addresses, so only the nodes' streams reach
+/// these. Also returns the forwarded ports.
+fn start(tokio: &Runtime) -> (Site<()>, [SocketAddr; 2]) {
+    let mut site = Site::stopped(Kind::Files, 2, |_| ());
+    site.set_elections(Elections::OnlyBy(1));
+    let listeners = [(); 2].map(|()| tokio.block_on(TcpListener::bind("127.0.0.1:0")).unwrap());
+    let ports = listeners.each_ref().map(|it| it.local_addr().unwrap());
+    for (id, listener) in (1..).zip(listeners) {
+        let inside = site.list().clone();
+        let streams = Streams::new(move |address| {
+            let port = inside.addresses().position(|(_, it)| it == address).map(|at| ports[at]);
+            async move {
+                TcpStream::connect(port.ok_or(io::ErrorKind::ConnectionRefused)?).await.map(Stream)
+            }
         });
-        let nodes = nodes.map(|node| tokio.block_on(node).unwrap());
-        eventually("a leader", || nodes[0].status().leader);
-        Network { nodes, forwarded: ports.map(|it| it.to_string()), _tokio: tokio, site }
+        let options = site.begin_options(id, Begin::Anew).tokio(tokio.handle().clone());
+        site.serve(id, options.streams(streams.clone())).unwrap();
+        tokio.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                streams.accept(Stream(stream));
+            }
+        });
     }
+    site.wait_for_voters(&[1, 2]);
+    (site, ports)
 }
 
 #[test]
 fn add_records_no_forwarded_port() {
-    let Network { site, forwarded: [first, second], .. } = &Network::start();
-    let explicit = format!("--id 2 --address {}", site.addresses[1]);
+    let tokio = Runtime::new().unwrap();
+    let (site, [first, second]) = start(&tokio);
+    let explicit = format!("--id 2 --address {}", site.address(2));
     for options in ["--all", "--id 2", &explicit] {
         let line = format!("add {options} --json --cluster 1={first},2={second}");
-        let members = site.json(&mut site.raftctl(&line));
-        for (at, address) in site.addresses.iter().enumerate() {
-            assert_eq!(members["voters"][at]["address"], **address, "{options}");
-        }
+        let members = ProcessCluster::new(0).raftctl(&line).json();
+        let recorded = [0, 1].map(|at| &members["voters"][at]["address"]);
+        assert_eq!(recorded, [1, 2].map(|id| site.address(id)), "{options}");
     }
 }
 
 #[test]
 fn transfer_watches_a_leader_whose_followers_it_cannot_ask() {
-    let Network { site, nodes, forwarded, .. } = &Network::start();
+    let tokio = Runtime::new().unwrap();
+    let (_site, [leader, _]) = start(&tokio);
+    let line = format!("transfer --to 1 --timeout 1 --cluster 1={leader}");
     let took = eventually("a success with a warning", || {
-        let id = nodes[0].status().leader?;
-        let port = &forwarded[usize::from(id == NodeId(2))];
-        let line = format!("transfer --to {id} --timeout 1 --cluster {id}={port}");
         let began_at = Instant::now();
-        let (code, _, stderr) = site.run(&mut site.raftctl(&line), "");
-        (code == 0 && stderr.contains("too few voters")).then(|| began_at.elapsed())
+        let ran = ProcessCluster::new(0).raftctl(&line).run();
+        (ran.code == Some(0) && ran.stderr.contains("too few voters")).then(|| began_at.elapsed())
     });
     assert!(took >= Duration::from_secs(5), "{took:?}");
 }

@@ -3,23 +3,23 @@
 mod evidence;
 
 use std::io::{self, Read};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use raft_rsm::host::{GroupId, HostClient};
-use raft_rsm::{Cluster, ConnectOptions, Context, SnapshotView, StateMachine, block_on};
+use raft_rsm::{Cluster, Context, SnapshotView, StateMachine, block_on};
 use raft_service::Service;
 use serde_json::{Value, json};
-use test_support::{Browser, Process, TIME_LIMIT, eventually};
+use test_cluster::connect_options;
+use test_support::{Browser, ProcessCluster, Ran, SetOnDrop, eventually, wait_until};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use crate::http::client::Client;
-use crate::processes::{LINE, Site, exit_after};
+use crate::processes::{Programs, Run, exit_after, ready_line, start};
 
 /// The replicas of this group cannot start. JavaScript's numbers cannot hold its id.
 const BROKEN: u64 = (1 << 60) + 1;
@@ -60,73 +60,93 @@ impl<const NAME: usize> StateMachine for Lengths<NAME> {
 #[test]
 #[ignore = "other tests run it as a process"]
 fn host_main() {
-    let Ok(line) = std::env::var(LINE) else { return };
     let other = |group| {
         assert_ne!(group, GroupId(BROKEN), "a planned panic");
         eventually("the permission", || fs::metadata(BLOCKS_START).err());
         Lengths::<1>(0)
     };
-    exit_after(Service::host(move |host| host.machine(|_| Lengths::<0>(0)).machine(other)), &line);
+    exit_after(Service::host(move |host| host.machine(|_| Lengths::<0>(0)).machine(other)));
 }
 
-pub(crate) struct Hosts {
-    pub(crate) site: Site,
-    list: String,
+/// Returns hosts with a configuration file, and starts none of them.
+pub(crate) fn new_hosts(count: usize) -> ProcessCluster {
+    let hosts = ProcessCluster::with_directories(count);
+    let file = format!("cluster = '{}'\ndata = 'node{{id}}'\ngroups-max = 600", hosts.members);
+    fs::write(hosts.path("hosts.toml"), file).unwrap();
+    hosts
 }
 
-impl Hosts {
-    pub(crate) fn new(count: usize) -> Hosts {
-        let site = Site::new(count);
-        let list = site.list(count);
-        let file =
-            format!("cluster = '{list}'\ndata = 'node{{id}}'\ngroups-max = 600\ntimeout = 120");
-        fs::write(site.path("hosts.toml"), file).unwrap();
-        Hosts { site, list }
-    }
+/// Returns the command that runs the ignored test `main` with the configuration of the hosts.
+pub(crate) fn host_program(hosts: &ProcessCluster, main: &str, line: &str) -> Command {
+    let mut command = hosts.own_program(main, line);
+    command.env("RAFT_CONFIG", "hosts.toml").env("RAFT_CLUSTER_ID", "00000000000000aa");
+    command.env_remove("RAFT_CLUSTER");
+    command
+}
 
-    pub(crate) fn own(&self, line: &str) -> Command {
-        let mut command = self.site.program("hosts::host_main", line);
-        command.env("RAFT_CONFIG", "hosts.toml").env("RAFT_CLUSTER_ID", "00000000000000aa");
-        command
-    }
+pub(crate) fn start_all(hosts: &mut ProcessCluster, options: &str) -> Vec<Client> {
+    (1..=hosts.members.split(',').count()).map(|id| hosts.start_host(id, options)).collect()
+}
 
-    pub(crate) fn start(&self, id: u64, options: &str) -> (Process, Client) {
-        let line = format!("host --id {id} --json --http 127.0.0.1:0{options}");
-        let process = self.site.start(&format!("host{id}"), &mut self.own(&line));
-        let ready: Value =
-            eventually("a host", || self.site.read(&format!("host{id}.out")).parse().ok());
-        let address = ready["http"].as_str().unwrap_or_else(|| panic!("{ready}"));
-        (process, Client::new(address.parse().unwrap()))
-    }
+/// The steps with the result of [`new_hosts`].
+pub(crate) trait Hosts {
+    /// Returns a command line of the hosts' own program.
+    fn own(&self, line: &str) -> Command;
 
-    pub(crate) fn json(&self, line: &str) -> Value {
-        self.site.json(&mut self.site.raftctl(&format!("{line} --config hosts.toml --json")))
+    /// Returns a command line of `raftctl`.
+    fn operator(&self, line: &str) -> Command;
+
+    /// Kills a host if it runs, and starts it. Returns a client of its HTTP port.
+    fn start_host(&mut self, id: usize, options: &str) -> Client;
+
+    fn client(&self) -> HostClient;
+
+    fn group(&self, id: u64) -> raft_rsm::Client<Lengths<0>> {
+        self.client().group(GroupId(id))
     }
 
     #[track_caller]
-    fn fails(&self, line: &str, code: i32, text: &str) {
-        self.site.fails(&mut self.site.raftctl(&format!("{line} --config hosts.toml")), code, text);
+    fn json(&self, line: &str) -> Value {
+        self.operator(&format!("{line} --json")).json()
+    }
+
+    #[track_caller]
+    fn fails(&self, line: &str, code: i32, text: &str) -> Ran {
+        self.operator(line).fails(code, text)
     }
 
     #[track_caller]
     fn shows(&self, line: &str, text: &str) {
-        eventually(text, || self.json(line).to_string().contains(text).then_some(()));
+        wait_until(text, || self.json(line).to_string().contains(text));
+    }
+}
+
+impl Hosts for ProcessCluster {
+    fn own(&self, line: &str) -> Command {
+        host_program(self, "hosts::host_main", line)
     }
 
-    pub(crate) fn client(&self) -> HostClient {
-        let options = ConnectOptions::new(self.list.parse::<Cluster>().unwrap());
-        options.deadline(TIME_LIMIT).connect_hosts()
+    fn operator(&self, line: &str) -> Command {
+        let mut command = self.raftctl(&format!("{line} --config hosts.toml"));
+        command.env_remove("RAFT_CLUSTER");
+        command
     }
 
-    pub(crate) fn group(&self, id: u64) -> raft_rsm::Client<Lengths<0>> {
-        self.client().group(GroupId(id))
+    fn start_host(&mut self, id: usize, options: &str) -> Client {
+        let command = self.own(&format!("host --id {id} --json --http 127.0.0.1:0 {options}"));
+        let ready: Value = start(self, id, command).parse().unwrap();
+        Client::new(ready["http"].as_str().unwrap().parse().unwrap())
+    }
+
+    fn client(&self) -> HostClient {
+        connect_options(self.members.parse::<Cluster>().unwrap()).connect_hosts()
     }
 }
 
 #[test]
 fn host_heals_a_lost_disk_and_raftctl_drains_a_dead_one() {
-    let hosts = Hosts::new(4);
-    let [mut first, second, third, fourth] = [1, 2, 3, 4].map(|id| hosts.start(id, ""));
+    let mut hosts = new_hosts(4);
+    let fourth = start_all(&mut hosts, "").remove(3);
     assert_eq!(
         hosts.json("group create 1-4 --machine lengths --on 1,2,3"),
         json!({ "created": 4 })
@@ -134,29 +154,28 @@ fn host_heals_a_lost_disk_and_raftctl_drains_a_dead_one() {
     block_on(hosts.group(1).session().propose(&"abc".to_owned())).unwrap();
     hosts.fails("group place 4 --on 4", 1, "--force");
     hosts.json("group place 4 --on 2,3,4");
-    hosts.fails(&format!("group destroy 1 --yes --cluster {}", hosts.site.list(2)), 1, "host 3");
+    let without_third = format!("group destroy 1 --yes --cluster {}", hosts.first_members(2));
+    hosts.fails(&without_third, 1, "host 3");
 
-    fs::remove_dir_all(hosts.site.path("node1/shared")).unwrap();
-    assert_eq!(first.0.wait(), 2);
-    let first = hosts.start(1, "");
-    let succeeds = |line| (hosts.site.run(&mut hosts.own(line), "").0 == 0).then_some(());
-    eventually("healthy hosts", || succeeds("hosts --check"));
-    assert_eq!(first.1.get("/v1/status").json(200)["replicas"], 3);
+    fs::remove_dir_all(hosts.path("node1/shared")).unwrap();
+    assert_eq!(hosts.node(1).wait(), 2);
+    let first = hosts.start_host(1, "");
+    wait_until("healthy hosts", || hosts.own("hosts --check").run().code == Some(0));
+    assert_eq!(first.get("/v1/status").json(200)["replicas"], 3);
     assert_eq!(hosts.json("group repair"), json!({ "repaired": 0 }));
 
-    drop(second);
+    hosts.kill(2);
     hosts.shows("group show 1", "host 2 is a voter, but gives no status");
     hosts.fails("drain 1", 2, "drain it too with `drain 1,2`");
-    let (code, moved, warning) =
-        hosts.site.run(&mut hosts.site.raftctl("drain 2 --json --config hosts.toml"), "");
-    assert_eq!((code, serde_json::from_str::<Value>(&moved).unwrap()), (0, json!({ "moved": 4 })));
-    assert!(warning.contains("host 2 does not answer"), "{warning}");
+    let drained = hosts.fails("drain 2 --json", 0, "host 2 does not answer");
+    assert_eq!(drained.json(), json!({ "moved": 4 }));
     assert_eq!(hosts.json("group list --host 2"), json!([]));
     assert_eq!(hosts.json("group show 1")["voters"], json!([1, 3, 4]));
     assert_eq!(block_on(hosts.group(1).query(&())).unwrap(), 3);
 
-    drop((first, third));
-    eventually("no readiness", || (fourth.1.get("/readyz").status == 503).then_some(()));
+    hosts.kill(1);
+    hosts.kill(3);
+    wait_until("no readiness", || fourth.get("/readyz").status == 503);
     hosts.shows("hosts", "it knows no leader");
     hosts.shows("hosts", r#""outage":true"#);
     hosts.shows("hosts", "host 3 gives no status, and is a voter of 4 groups");
@@ -166,29 +185,24 @@ fn host_heals_a_lost_disk_and_raftctl_drains_a_dead_one() {
 
 #[test]
 fn hosts_without_a_majority_name_the_remedy_that_works() {
-    let hosts = Hosts::new(3);
-    let [first, second, _third] = [1, 2, 3].map(|id| hosts.start(id, ""));
+    let mut hosts = new_hosts(3);
+    start_all(&mut hosts, "");
     hosts.json("group create 1 --machine lengths --on 1,2,3");
     block_on(hosts.group(1).session().propose(&"abc".to_owned())).unwrap();
     let on_third = || block_on(hosts.group(1).query_at(raft_rsm::NodeId(3), &())).ok();
     eventually("the command", || on_third().filter(|length| *length == 3));
-    drop((first, second));
-    let wiped = [1, 2].map(|id| {
-        hosts.site.empty(&format!("node{id}"));
-        hosts.start(id, "")
-    });
+    (1..=2).for_each(|id| hosts.wipe(id));
+    let wiped = [1, 2].map(|id| hosts.start_host(id, ""));
     hosts.shows("hosts", "host 2 waits for its lost replicas, 1 in all; groups without a leader");
     hosts.shows("group list --attention", "host 1 has no replica");
     hosts.fails("hosts --check", 1, "attention");
-    wiped[0].1.get("/readyz").refused(503, "waiting");
+    wiped[0].get("/readyz").refused(503, "waiting");
     hosts.shows("group show 1", "lost for ever: save the group with `group backup 1`");
 
     hosts.json("group backup 1 --to backup");
     hosts.json("group restore 2 --from backup");
     hosts.json("group destroy 1 --yes");
-    eventually("readiness", || {
-        wiped.iter().all(|it| it.1.get("/readyz").status == 200).then_some(())
-    });
+    wait_until("readiness", || wiped.iter().all(|it| it.get("/readyz").status == 200));
     assert_eq!(block_on(hosts.group(2).query(&())).unwrap(), 3);
 }
 
@@ -199,9 +213,7 @@ fn write_to_all(client: &HostClient, count: u64, writer: u64, is_over: &AtomicBo
     let order = (0..groups.len()).cycle().skip(usize::try_from(writer * count / 4).unwrap());
     for (number, at) in order.enumerate().take_while(|_| !is_over.load(Ordering::Relaxed)) {
         let name = format!("{writer} {number}");
-        eventually("an answer", || {
-            block_on(groups[at].propose_once(name.as_bytes(), &"x".to_owned())).ok()
-        });
+        block_on(groups[at].propose_once(name.as_bytes(), &"x".to_owned())).unwrap();
         answered[at] += 1;
     }
     answered
@@ -209,10 +221,10 @@ fn write_to_all(client: &HostClient, count: u64, writer: u64, is_over: &AtomicBo
 
 #[test]
 fn hosts_are_wiped_in_turn_under_load_and_lose_nothing() {
-    let hosts = Hosts::new(3);
+    let mut hosts = new_hosts(3);
     let count = if test_support::is_long() { 10_000 } else { 20 };
-    let start = |id| hosts.start(id, " --groups-max 10000");
-    let mut running = [1, 2, 3].map(|id| Some(start(id)));
+    let options = "--groups-max 10000";
+    start_all(&mut hosts, options);
     for first in (1..=count).step_by(1000) {
         let last = count.min(first + 999);
         hosts.json(&format!("group create {first}-{last} --machine lengths --on 1,2,3"));
@@ -222,24 +234,21 @@ fn hosts_are_wiped_in_turn_under_load_and_lose_nothing() {
     let answered = thread::scope(|scope| {
         let writers =
             [0, 1, 2, 3].map(|it| scope.spawn(move || write_to_all(client, count, it, is_over)));
-        let replace_all = catch_unwind(AssertUnwindSafe(|| {
-            for (id, host) in (1..).zip(&mut running) {
-                drop(host.take());
-                hosts.site.empty(&format!("node{id}"));
-                let (_, http) = host.insert(start(id));
-                // The time limit applies to each step of the progress.
-                let mut replicas = json!(null);
-                while http.get("/readyz").status != 200 {
-                    replicas = eventually("progress", || {
-                        let status = http.get("/v1/status").json(200);
-                        let now = json!([status["replicas"], status["missing"], status["ready"]]);
-                        (now != replicas || status["ready"] == true).then_some(now)
-                    });
-                }
+        let ends_load = SetOnDrop(is_over);
+        for id in 1..=3 {
+            hosts.wipe(id);
+            let http = hosts.start_host(id, options);
+            // The time limit applies to each step of the progress.
+            let mut replicas = json!(null);
+            while http.get("/readyz").status != 200 {
+                replicas = eventually("progress", || {
+                    let status = http.get("/v1/status").json(200);
+                    let now = json!([status["replicas"], status["missing"], status["ready"]]);
+                    (now != replicas || status["ready"] == true).then_some(now)
+                });
             }
-        }));
-        is_over.store(true, Ordering::Relaxed);
-        replace_all.unwrap();
+        }
+        drop(ends_load);
         writers.map(|writer| writer.join().unwrap())
     });
     for (at, id) in (1..=count).enumerate() {
@@ -255,12 +264,9 @@ fn hosts_are_wiped_in_turn_under_load_and_lose_nothing() {
 
 #[test]
 fn two_commands_bring_all_groups_to_new_hosts() {
-    let hosts = Hosts::new(2);
-    let site = &hosts.site;
+    let mut hosts = new_hosts(2);
     let count = if test_support::is_long() { 1000 } else { 6 };
-    let start_all =
-        |options: &str| [1, 2].map(|id| hosts.start(id, &format!(" --groups-max 2000{options}")));
-    let running = start_all("");
+    start_all(&mut hosts, "--groups-max 2000");
     hosts.json(&format!("group create 1-{count} --machine lengths --on 1,2"));
     hosts.json("group create 0 --machine <b>other --on 2");
     for id in 1..=count {
@@ -271,7 +277,7 @@ fn two_commands_bring_all_groups_to_new_hosts() {
     assert_eq!(hosts.json("group backup --all --to all"), json!({ "backed_up": count + 1 }));
     hosts.fails("group backup 1-2 --to all", 2, "choose a new directory");
     assert_eq!(hosts.json("inspect --data all/0")["group"]["machine"], "<b>other");
-    drop(running);
+    hosts.kill_all();
 
     assert_eq!(hosts.json("inspect --data node2")["groups"][0]["voters"], json!([2]));
     assert_eq!(hosts.json("inspect --data node2 --group 0 --entries 1")["kind"], "configuration");
@@ -279,13 +285,11 @@ fn two_commands_bring_all_groups_to_new_hosts() {
     assert_eq!(hosts.json("backup --data node2 --group 0-1 --to stopped")["backed_up"], 2);
     assert_eq!(hosts.json("backup --data node2 --group 1 --to one")["group"]["id"], 1);
 
-    let empty_all = || ["node1", "node2"].map(|name| site.empty(name));
-    empty_all();
-    let running = start_all("");
+    (1..=2).for_each(|id| hosts.wipe(id));
+    start_all(&mut hosts, "--groups-max 2000");
     hosts.fails("group restore --all --from all", 1, "with a new --cluster-id");
-    drop(running);
-    empty_all();
-    let _running = start_all(" --cluster-id 00000000000000bb");
+    (1..=2).for_each(|id| hosts.wipe(id));
+    start_all(&mut hosts, "--groups-max 2000 --cluster-id 00000000000000bb");
     hosts.json("group restore 0-0 --from stopped");
     assert_eq!(hosts.json("group restore --all --from all"), json!({ "restored": count + 1 }));
     for id in 1..=count {
@@ -298,8 +302,8 @@ fn two_commands_bring_all_groups_to_new_hosts() {
 
 #[test]
 fn raftctl_restores_a_destroyed_group_from_its_backup() {
-    let hosts = Hosts::new(2);
-    let _running = [1, 2].map(|id| hosts.start(id, ""));
+    let mut hosts = new_hosts(2);
+    start_all(&mut hosts, "");
     hosts.json("group create 1 --machine lengths --on 1");
     let session = hosts.group(1).session();
     (0..3).for_each(|_| block_on(session.propose(&"x".repeat(400_000))).unwrap());
@@ -314,13 +318,13 @@ fn raftctl_restores_a_destroyed_group_from_its_backup() {
     hosts.fails(&restore(2, "backup"), 1, "exists already");
     assert_eq!(hosts.json("group show 2")["voters"], json!([1, 2]));
     assert_eq!(block_on(hosts.group(2).query(&())).unwrap(), 1_200_000);
-    assert!(!hosts.site.path("node2/groups/backup-for-2").exists());
+    assert!(!hosts.data(2).join("groups/backup-for-2").exists());
 }
 
 #[test]
 fn host_has_the_same_metrics_with_any_number_of_groups() {
-    let hosts = Hosts::new(1);
-    let (mut process, http) = hosts.start(1, " --groups-max 261");
+    let mut hosts = new_hosts(1);
+    let http = hosts.start_host(1, "--groups-max 261");
     let names = || {
         let text = http.get("/metrics").text();
         let lines = text.lines().filter(|it| !it.starts_with('#') && !it.starts_with("raft_http"));
@@ -348,7 +352,7 @@ fn host_has_the_same_metrics_with_any_number_of_groups() {
     assert_eq!((&replica["leader"], &replica["asleep"]), (&json!(1), &json!(true)));
     assert_eq!(group(0, 404)["error"]["code"], "no-group");
     http.get("/v1/groups/x").refused(400, "bad-group");
-    http.get("/readyz").json(200);
+    wait_until("readiness", || http.get("/readyz").status == 200);
     let metrics = http.get("/metrics").text();
     assert!(metrics.contains("\nraft_host_replicas_with_problem 1\n"), "{metrics}");
     assert!(!metrics.contains("groups/7"), "{metrics}");
@@ -356,15 +360,15 @@ fn host_has_the_same_metrics_with_any_number_of_groups() {
     let state = [events.event(), events.event()][1].take().unwrap().data["state"].take();
     assert_eq!(state["hosts"][0]["attention"][0]["group"], BROKEN.to_string());
     if cfg!(unix) {
-        assert_eq!(process.terminate(), 0);
+        hosts.terminate(1);
     }
 }
 
 #[test]
 fn page_of_a_host_shows_a_group_that_needs_attention() {
     let Some(browser) = Browser::start() else { return };
-    let hosts = Hosts::new(2);
-    let (_process, http) = hosts.start(1, "");
+    let mut hosts = new_hosts(2);
+    let http = hosts.start_host(1, "");
     hosts.fails(&format!("group create 1,{BROKEN} --machine <b>other --on 1"), 2, "created 1 of 2");
     browser.open(&format!("http://{}/", http.address));
     browser.shows("#host-2", "unreachable");
@@ -376,10 +380,10 @@ fn page_of_a_host_shows_a_group_that_needs_attention() {
 
 #[test]
 fn host_with_tls_checks_roles_and_tokens() {
-    let hosts = Hosts::new(1);
+    let mut hosts = new_hosts(1);
     hosts.json("certs --out certs");
     let token = hosts.json("token --file tokens --role read")["token"].take();
-    let (_process, mut http) = hosts.start(1, " --tls certs/node{id} --http-tokens tokens");
+    let mut http = hosts.start_host(1, "--tls certs/node{id} --http-tokens tokens");
     hosts.fails("hosts", 2, "--tls");
     hosts.fails("group create 1 --machine lengths --on 1 --tls certs/write", 1, "operator");
     hosts.json("group create 1 --machine lengths --on 1 --tls certs/operator");
@@ -394,7 +398,7 @@ fn host_with_tls_checks_roles_and_tokens() {
     http.get("/healthz").json(200);
     http.get("/metrics").refused(403, "tls-required");
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(hosts.site.path("certs/ca.crt")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(hosts.path("certs/ca.crt")).unwrap()).unwrap();
     #[allow(deprecated, reason = "the node uses ring too")]
     let tls = ClientConfig::builder_with_provider(crypto::ring::default_provider().into());
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
@@ -403,84 +407,74 @@ fn host_with_tls_checks_roles_and_tokens() {
     let reader = http.with("authorization", &format!("Bearer {}", token.as_str().unwrap()));
     for path in ["/metrics", "/v1/status", "/v1/version", "/v1/groups/1"] {
         http.get(path).refused(401, "unauthenticated");
-        eventually(path, || (reader.get(path).status == 200).then_some(()));
+        wait_until(path, || reader.get(path).status == 200);
     }
 }
 
 #[test]
 fn commands_for_hosts_and_for_nodes_point_to_each_other() {
-    let hosts = Hosts::new(2);
-    let site = &hosts.site;
-    let _host = hosts.start(1, "");
-    let host = site.list(1);
-    let node = format!("2={}", site.addresses[1]);
-    let run_node =
-        |data| site.service(&format!("node --id 2 --auto --cluster {node} --data {data}"));
-    let process = site.start("node", &mut run_node("node2"));
-    site.wait_for("node.out", "ready");
+    let mut hosts = new_hosts(2);
+    hosts.start_host(1, "");
+    let host = hosts.first_members(1);
+    let node = format!("2={}", hosts.address(2));
+    hosts.launch_ready(&[2], &format!("--auto --cluster {node}"));
     for line in ["status", "members", "backup --to copy", "backup --to copy --data node1"] {
         hosts.fails(&format!("{line} --cluster {host}"), 2, "`hosts`, `group`");
     }
     hosts.fails("inspect --data node1/shared", 2, "`hosts`, `group`");
     hosts.fails("inspect --data node1", 2, "`hosts`, `group`");
     hosts.fails(&format!("hosts --cluster {node}"), 2, "`raftctl status`");
-    drop(process);
-    site.fails(&mut run_node("node1"), 2, "host of many groups");
-    site.fails(&mut hosts.own("host --id 2"), 2, "group restore");
-    site.fails(&mut site.service("hosts"), 2, "unrecognized subcommand");
+    hosts.kill(2);
+    let on_host_data = format!("node --id 2 --auto --cluster {node} --data node1");
+    hosts.service(&on_host_data).fails(2, "host of many groups");
+    hosts.own("host --id 2").fails(2, "group restore");
+    hosts.service("hosts").fails(2, "unrecognized subcommand");
 }
 
 #[test]
 fn wrong_options_for_hosts_get_advice() {
-    let hosts = Hosts::new(2);
-    hosts.site.fails(&mut hosts.own("host --id 1 --auto"), 2, "does not take --auto");
-    hosts.site.fails(
-        &mut hosts.own("host --id 1 --accept-change 1"),
-        2,
-        "does not take --accept-change",
-    );
-    hosts.site.fails(&mut hosts.own("host --id 3"), 2, "add it as 3=HOST:PORT");
-    hosts.site.fails(hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID"), 2, "a random one");
-    let _first = hosts.start(1, " --verify-start");
+    let mut hosts = new_hosts(2);
+    hosts.own("host --id 1 --auto").fails(2, "does not take --auto");
+    hosts.own("host --id 1 --accept-change 1").fails(2, "does not take --accept-change");
+    hosts.own("host --id 3").fails(2, "add it as 3=HOST:PORT");
+    hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID").fails(2, "a random one");
+    hosts.start_host(1, "--verify-start");
     hosts.fails("group create 1 --machine length --on 1", 1, "it has: <b>other, lengths");
     hosts.fails("group restore 1 --from backup --machine lengths --on 1,1", 2, "named twice");
-    let (_foreign, http) = hosts.start(2, " --cluster-id 00000000000000bb");
+    let http = hosts.start_host(2, "--cluster-id 00000000000000bb");
     hosts.shows("hosts", "host 2 is refused by host 1");
     hosts.shows("hosts", r#""kind":"foreign-node""#);
-    eventually("no readiness", || http.get("/readyz").text().contains("refuses it").then_some(()));
+    wait_until("no readiness", || http.get("/readyz").text().contains("refuses it"));
     hosts.fails("group create 1 --machine lengths --on 1,2", 2, "cluster 00000000000000");
 }
 
 #[test]
 fn host_ignores_the_variable_that_accepts_a_change() {
-    let hosts = Hosts::new(1);
-    let _host = hosts.site.start("host", hosts.own("host --id 1").env("RAFT_ACCEPT_CHANGE", "1"));
-    hosts.site.wait_for("host.out", "ready");
+    let mut hosts = new_hosts(1);
+    hosts.spawn(1, hosts.own("host --id 1").env("RAFT_ACCEPT_CHANGE", "1"));
+    ready_line(hosts.node(1));
     hosts.json("group create 1 --machine lengths --on 1");
 }
 
 #[test]
 fn host_refuses_the_option_that_accepts_a_change() {
-    let hosts = Hosts::new(1);
-    let line = "host --id 1 --config hosts.toml --cluster-id 00000000000000aa";
-    let accepting = || hosts.site.program("hosts::accepting_host_main", line);
+    let mut hosts = new_hosts(1);
+    let mut accepting = host_program(&hosts, "hosts::accepting_host_main", "host --id 1");
     let create = "group create 1 --machine lengths --on 1";
-    let empty = hosts.site.start("host", &mut accepting());
-    hosts.site.wait_for("host.out", "ready");
+    hosts.spawn(1, &mut accepting);
+    ready_line(hosts.node(1));
     hosts.fails(create, 1, "does not take `accept_change`");
-    drop(empty);
-    let host = hosts.start(1, "");
+    hosts.start_host(1, "");
     hosts.json(create);
-    drop(host);
-    hosts.site.fails(&mut accepting(), 2, "does not take `accept_change`");
+    hosts.kill(1);
+    accepting.fails(2, "does not take `accept_change`");
 }
 
 #[test]
 #[ignore = "other tests run it as a process"]
 fn accepting_host_main() {
-    let Ok(line) = std::env::var(LINE) else { return };
     let service = Service::host(|host| {
         host.machine(|_| Lengths::<0>(0)).options(|_, options| options.accept_change = Some(1))
     });
-    exit_after(service, &line);
+    exit_after(service);
 }

@@ -3,18 +3,16 @@
 //! The service is this test program, started again with only the test `service_main`. So no further
 //! program has to be linked.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Read};
 use std::path::PathBuf;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::Command;
 
 use raft_rsm::{Context, SnapshotView, StateMachine};
 use raft_service::{ClientArgs, Node, Service};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use test_support::{Process, TestDir, eventually, free_address, member_list};
-
-pub(crate) const LINE: &str = "SERVICE_COMMAND_LINE";
+use test_support::{Process, ProcessCluster, Ran, TIME_LIMIT, act_as_main};
 
 /// If this variable is set, each restore takes that many seconds.
 pub(crate) const RESTORE_SECONDS: &str = "SERVICE_RESTORE_SECONDS";
@@ -82,7 +80,6 @@ enum OwnCommand {
 #[test]
 #[ignore = "other tests run it as a process"]
 fn service_main() {
-    let Ok(line) = std::env::var(LINE) else { return };
     let service = Service::with_args(|OwnArgs { fence, check_entries }, _| {
         let node =
             Node::new(Counter(0)).options(move |it| it.divergence_check_entries = check_entries);
@@ -97,88 +94,110 @@ fn service_main() {
         println!("{}", args.connect::<Counter>()?.propose(&1).await?);
         Ok(())
     });
-    exit_after(service.trial_machine(|| Counter(0)), &line);
+    exit_after(service.trial_machine(|| Counter(0)));
 }
 
-pub(crate) fn exit_after(service: Service, line: &str) {
-    let code = service.run_with(["counter"].into_iter().chain(line.split(' ')).map(Into::into));
-    std::process::exit((0..=2).find(|known| ExitCode::from(*known) == code).unwrap().into());
+pub(crate) fn exit_after(service: Service) {
+    act_as_main("counter", |args| service.run_with(args));
 }
 
-/// A temporary directory in which processes run. Unlike `test_support::ProcessCluster`, it leaves each
-/// process to the test that has started it.
-pub(crate) struct Site {
-    dir: TestDir,
-    /// The addresses of the nodes 1, 2 and so on.
-    pub(crate) addresses: Vec<String>,
+/// The command lines of the service and of `raftctl`. They use all members unless they have `--cluster`.
+pub(crate) trait Programs {
+    fn service(&self, line: &str) -> Command;
+
+    fn raftctl(&self, line: &str) -> Command;
+
+    fn node_command(&self, id: usize, options: &str) -> Command {
+        self.service(&format!("node --id {id} --data node{id} {options}"))
+    }
+
+    /// Kills a node if it runs, and starts it without waiting for it.
+    fn launch(&mut self, id: usize, options: &str);
+
+    /// Launches these nodes, and waits until they are ready.
+    fn launch_ready(&mut self, ids: &[usize], options: &str);
 }
 
-impl Site {
-    pub(crate) fn new(nodes: usize) -> Site {
-        let dir = TestDir::create();
-        (1..=nodes).for_each(|id| dir.create_data(id));
-        let addresses = (0..nodes).map(|_| free_address()).collect();
-        Site { dir, addresses }
+impl Programs for ProcessCluster {
+    fn service(&self, line: &str) -> Command {
+        self.own_program("processes::service_main", line)
     }
 
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    pub(crate) fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap_or_default().replacen(RUNNER_OUTPUT, "", 1)
-    }
-
-    /// Returns the list of the first nodes, with their ids.
-    pub(crate) fn list(&self, nodes: usize) -> String {
-        member_list(&self.addresses[..nodes])
-    }
-
-    pub(crate) fn service(&self, line: &str) -> Command {
-        self.program("processes::service_main", line)
-    }
-
-    /// Returns the command that runs the ignored test `main` as a service.
-    pub(crate) fn program(&self, main: &str, line: &str) -> Command {
-        let mut command = self.dir.ignored_test(main);
-        command.env(LINE, line);
+    fn raftctl(&self, line: &str) -> Command {
+        let mut command = self.test_dir().command(env!("CARGO_BIN_EXE_raftctl"));
+        command.args(line.split_whitespace()).env("RAFT_CLUSTER", &self.members);
+        command.env("RAFT_TIMEOUT", TIME_LIMIT.as_secs().to_string());
         command
     }
 
-    pub(crate) fn raftctl(&self, line: &str) -> Command {
-        let mut command = self.dir.command(env!("CARGO_BIN_EXE_raftctl"));
-        command.args(line.split(' '));
-        command
+    fn launch(&mut self, id: usize, options: &str) {
+        self.kill(id);
+        self.spawn(id, &mut self.node_command(id, options));
     }
 
-    /// Starts a process whose output goes to the files `NAME.out` and `NAME.log`.
-    pub(crate) fn start(&self, name: &str, command: &mut Command) -> Process {
-        let file = |end| File::create(self.path(&format!("{name}.{end}"))).unwrap();
-        Process::spawn(command.stdout(file("out")).stderr(file("log")))
+    fn launch_ready(&mut self, ids: &[usize], options: &str) {
+        ids.iter().for_each(|id| self.launch(*id, options));
+        ids.iter().for_each(|id| drop(ready_line(self.node(*id))));
     }
+}
 
-    pub(crate) fn wait_for(&self, file: &str, text: &str) {
-        eventually(&format!("{text:?} in {file}"), || self.read(file).contains(text).then_some(()));
-    }
+/// Waits for the line of the service's stdout with this number, counted from 0.
+#[track_caller]
+pub(crate) fn line(service: &Process, number: usize) -> String {
+    service.line(RUNNER_OUTPUT.lines().count() + number)
+}
 
-    /// Runs a command with `stdin`. Returns its exit code, its stdout and its stderr.
-    pub(crate) fn run(&self, command: &mut Command, stdin: &str) -> (i32, String, String) {
-        let process = self.start("command", command.stdin(Stdio::piped()));
-        process.write(stdin.as_bytes()).unwrap();
-        (process.end().code.unwrap(), self.read("command.out"), self.read("command.log"))
+#[track_caller]
+pub(crate) fn ready_line(node: &Process) -> String {
+    let line = line(node, 0);
+    assert!(line.contains("ready"), "{line}");
+    line
+}
+
+/// Starts `command` as the node `id`, and returns the line with which it becomes ready.
+#[track_caller]
+pub(crate) fn start(site: &mut ProcessCluster, id: usize, mut command: Command) -> String {
+    site.kill(id);
+    site.spawn(id, &mut command);
+    ready_line(site.node(id))
+}
+
+/// Waits for the end of a process, and removes the test runner's part of its output.
+#[track_caller]
+pub(crate) fn end(process: Process) -> Ran {
+    let mut ran = process.end();
+    if ran.stdout.starts_with(RUNNER_OUTPUT.as_bytes()) {
+        ran.stdout.drain(..RUNNER_OUTPUT.len());
     }
+    ran
+}
+
+pub(crate) trait Run {
+    #[track_caller]
+    fn run(&mut self) -> Ran;
 
     /// Runs a command that succeeds, and returns its output as JSON.
     #[track_caller]
-    pub(crate) fn json(&self, command: &mut Command) -> Value {
-        let (code, stdout, stderr) = self.run(command, "");
-        assert_eq!(code, 0, "{command:?}: {stderr}");
-        serde_json::from_str(&stdout).unwrap_or_else(|error| panic!("{error}: {stdout:?}"))
+    fn json(&mut self) -> Value {
+        self.run().ok().json()
     }
 
+    /// Runs a command that ends with `code`, and has `text` on its stderr.
     #[track_caller]
-    pub(crate) fn fails(&self, command: &mut Command, code: i32, text: &str) {
-        let ran = self.run(command, "");
-        assert!(ran.0 == code && ran.2.contains(text), "{command:?}: {ran:?}");
+    fn fails(&mut self, code: i32, text: &str) -> Ran {
+        let ran = self.run();
+        assert!(ran.code == Some(code) && ran.stderr.contains(text), "no {text:?} in {ran:?}");
+        ran
     }
+}
+
+impl Run for Command {
+    fn run(&mut self) -> Ran {
+        end(Process::start(self))
+    }
+}
+
+pub(crate) fn empty(site: &ProcessCluster, directory: &str) {
+    fs::remove_dir_all(site.path(directory)).unwrap();
+    fs::create_dir(site.path(directory)).unwrap();
 }

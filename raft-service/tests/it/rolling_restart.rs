@@ -1,66 +1,60 @@
 //! The manual's rolling restart, under load, with a state that takes long to restore.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use raft_rsm::{Client, Cluster, ConnectOptions, block_on};
-use test_support::{TIME_LIMIT, eventually, free_address, short_or_long};
+use raft_rsm::{Client, Cluster, block_on};
+use test_cluster::connect_options;
+use test_support::{
+    ProcessCluster, SetOnDrop, eventually, free_address, short_or_long, wait_until,
+};
 
 use crate::http::client as http;
-use crate::processes::{Counter, Query, RESTORE_SECONDS, Site};
+use crate::processes::{Counter, Programs, Query, RESTORE_SECONDS, Run};
 
 const TOTAL: &str = r#""Total""#;
 
 #[test]
 fn rolling_restart_fails_no_request() {
-    let site = Site::new(3);
-    let list = site.list(3);
+    let mut site = ProcessCluster::with_directories(3);
     let ports = [(); 3].map(|()| free_address());
-    let start = |id: usize, restore_seconds: u64| {
-        let port = &ports[id - 1];
+    let start = |site: &mut ProcessCluster, id: usize, restore_seconds: u64| {
         // A busy machine must not cause an election.
-        let line = format!(
-            "node --auto --id {id} --data node{id} --cluster {list} --http {port} --election-timeout-ms 2000"
-        );
-        let seconds = restore_seconds.to_string();
-        site.start(&format!("node{id}"), site.service(&line).env(RESTORE_SECONDS, seconds))
+        let options = format!("--auto --http {} --election-timeout-ms 2000", ports[id - 1]);
+        let mut command = site.node_command(id, &options);
+        site.spawn(id, command.env(RESTORE_SECONDS, restore_seconds.to_string()));
     };
-    let operator = |command: &str| site.raftctl(&format!("{command} --cluster {list}"));
-    let wait_until_safe = || {
-        let is_safe = || site.run(&mut operator("status --check"), "").0 == 0;
-        eventually("the check", || is_safe().then_some(()));
+    let wait_until_safe = |site: &ProcessCluster| {
+        wait_until("the check", || site.raftctl("status --check").run().code == Some(0));
     };
-    let mut nodes = [1, 2, 3].map(|id| start(id, 0));
-    let cluster: Cluster = list.parse().unwrap();
-    let options = ConnectOptions::new(&cluster).deadline(TIME_LIMIT).call_timeout(TIME_LIMIT);
-    let client = options.connect::<Counter>();
+    (1..=3).for_each(|id| start(&mut site, id, 0));
+    let client = connect_options(site.members.parse::<Cluster>().unwrap()).connect::<Counter>();
     assert_eq!(block_on(client.propose(&1)), Ok(1));
-    wait_until_safe();
-    site.json(&mut operator("snapshot --json"));
+    wait_until_safe(&site);
+    site.raftctl("snapshot --json").json();
 
-    let leader = || {
-        let members = || site.json(&mut operator("members --json"));
+    let leader = |site: &ProcessCluster| {
+        let members = || site.raftctl("members --json").json();
         usize::try_from(eventually("a leader", || members()["leader"].as_u64())).unwrap()
     };
-    let first_leader = leader();
+    let first_leader = leader(&site);
     let mut order = [1, 2, 3];
     order.sort_by_key(|id| first_leader == *id);
     for round in 0..short_or_long(3, 20) {
         // After one pass in the manual's order, each restart hits the leader, which is the hard case.
         let (id, restore_seconds) = match order.get(round) {
             Some(id) => (*id, short_or_long(1, 20)),
-            None => (leader(), 1),
+            None => (leader(&site), 1),
         };
         let staying = (1..=3).filter(|other| *other != id);
         let staying = staying.map(|other| http::Client::new(ports[other - 1].parse().unwrap()));
         under_load(&client, &Vec::from_iter(staying), || {
-            assert_eq!(nodes[id - 1].terminate(), 0);
-            nodes[id - 1] = start(id, restore_seconds);
-            wait_until_safe();
-            assert!(site.read(&format!("node{id}.log")).contains("restored the state"));
+            site.terminate(id);
+            start(&mut site, id, restore_seconds);
+            wait_until_safe(&site);
+            assert!(site.node(id).logged().contains("restored the state"));
         });
     }
 }
@@ -85,7 +79,7 @@ fn under_load(client: &Client<Counter>, staying: &[http::Client], restart: impl 
             thread::sleep(Duration::from_millis(5));
         }
     };
-    let (mut updates, restarted) = thread::scope(|scope| {
+    let mut updates = thread::scope(|scope| {
         let subscriber = scope.spawn(|| {
             let mut updates = subscribe();
             while !is_over.load(SeqCst) {
@@ -105,11 +99,11 @@ fn under_load(client: &Client<Counter>, staying: &[http::Client], restart: impl 
             }
             scope.spawn(move || repeat(&|| next_total(&mut subscribe_at(node))));
         }
-        let restarted = catch_unwind(AssertUnwindSafe(restart));
-        is_over.store(true, SeqCst);
-        (subscriber.join().unwrap(), restarted)
+        let ends_load = SetOnDrop(is_over);
+        restart();
+        drop(ends_load);
+        subscriber.join().unwrap()
     });
-    restarted.unwrap();
     let last = write();
     while block_on(updates.next()).unwrap().unwrap().answer < last {}
     for mut stream in streams {

@@ -12,7 +12,7 @@ const STOCK: &str = r#"{"Stock": {"item": "nail", "count": 1}}"#;
 
 #[test]
 fn command_takes_effect_once_through_any_node() {
-    let mut service = Service::start(3);
+    let mut service = Service::electing(3);
     let ids = service.cluster.ids();
     for (count, id) in (1..).zip(&ids) {
         assert_eq!(service.at(*id).stock(&format!("key {id}"), 1), count);
@@ -31,20 +31,18 @@ fn command_takes_effect_once_through_any_node() {
 
 #[test]
 fn removed_node_says_that_it_was_removed() {
-    let service = Service::start(2);
+    let service = Service::electing(2);
     let id = service.follower();
-    let client = service.cluster.client();
     let change = raft_rsm::MembershipChange::Remove(id);
-    let remove =
-        || service.runtime.block_on(client.change_membership(&change, test_support::TIME_LIMIT));
-    service.cluster.wait_until("the removal", || remove().is_ok());
+    let remove = || service.client.change_membership(&change, test_support::TIME_LIMIT);
+    service.cluster.wait_until("the removal", || raft_rsm::block_on(remove()).is_ok());
     let answer = || service.at(id).post("/v1/commands", STOCK);
     service.cluster.wait_until("the message", || answer().text().contains("has removed this node"));
 }
 
 #[test]
 fn node_without_leader_answers_only_stale_queries() {
-    let mut service = Service::start(3);
+    let mut service = Service::electing(3);
     let id = service.follower();
     let node = service.at(id);
     node.stock("key", 5);

@@ -21,7 +21,7 @@ fn node_is_not_ready_while_its_machine_hangs() {
 
 #[test]
 fn follower_is_ready_only_once_it_has_the_leaders_entries() {
-    let service = Service::start(3);
+    let service = Service::electing(3);
     let cluster = &service.cluster;
     let follower = service.follower();
     // The follower still hears the leader, but cannot ask it.

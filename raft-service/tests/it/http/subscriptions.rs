@@ -6,8 +6,8 @@ use raft_service::http::Routes;
 use raft_service::http::limits::STREAMS_MAX;
 use serde_json::json;
 
-use super::Service;
 use super::client::{Client, Response};
+use super::{Service, with_elections};
 
 const NAILS: &str = "/v1/subscriptions?query=%7B%22Count%22:%22nail%22%7D";
 
@@ -26,7 +26,7 @@ fn ends_with(mut stream: Response, code: &str) -> String {
 
 #[test]
 fn subscription_resumes_at_another_node() {
-    let mut service = Service::start(3);
+    let mut service = Service::electing(3);
     let leader = service.cluster.wait_for_leader();
     let other = service.at(service.follower());
     let mut stream = subscribe(&service.at(leader));
@@ -46,7 +46,10 @@ fn subscription_resumes_at_another_node() {
 
 #[test]
 fn node_that_is_cut_off_ends_and_refuses_streams() {
-    let soon = |replica: &mut raft_rsm::Options| replica.request_timeout = Duration::from_secs(1);
+    let soon = |replica: &mut raft_rsm::Options| {
+        with_elections(replica);
+        replica.request_timeout = Duration::from_secs(1);
+    };
     let mut service = Service::start_with(3, Routes::new, soon, |_| ());
     let id = service.follower();
     let node = service.at(id);
@@ -68,11 +71,8 @@ fn removed_node_ends_its_streams() {
     let leader = service.cluster.wait_for_leader();
     let mut stream = subscribe(&service.at(leader));
     stream.event().unwrap();
-    let client = service.cluster.client();
     let removal = raft_rsm::MembershipChange::Remove(leader);
-    service
-        .cluster
-        .wait_for("the removal", client.change_membership(&removal, test_support::TIME_LIMIT))
+    raft_rsm::block_on(service.client.change_membership(&removal, test_support::TIME_LIMIT))
         .unwrap();
     ends_with(stream, "interrupted");
 }

@@ -103,7 +103,7 @@ fn value_arrives_exactly_and_once_at_each_node() {
             let node = service.at(*id).with("idempotency-key", &count.to_string());
             assert_eq!(node.insist("/v1/commands", &text).json(200), json!(count));
         }
-        let applied = service.cluster.wait_for("an answer", service.cluster.client().query(&None));
+        let applied = raft_rsm::block_on(service.client.query(&None));
         assert_eq!(applied.unwrap().as_ref(), Some(&value));
         let echo = service.at(ids[count % 3]).insist("/v1/queries", &text).text();
         assert_eq!(serde_json::from_str::<Rich>(&echo).unwrap(), value);
@@ -129,8 +129,7 @@ fn request_beyond_a_limit_is_refused() {
 #[test]
 fn result_that_json_cannot_express_is_an_error() {
     let service = start();
-    let client = service.cluster.client();
-    service.cluster.wait_for("a response", client.propose(&Rich::Floats(f64::NAN, 0.0))).unwrap();
+    raft_rsm::block_on(service.client.propose(&Rich::Floats(f64::NAN, 0.0))).unwrap();
     let node = service.at(service.follower());
     assert!(node.insist("/v1/queries", "null").refused(500, "not-json").contains("NaN"));
 }
