@@ -1,8 +1,9 @@
 //! Wraps the transport and the connector of each node. The wrappers route traffic to the foreign
 //! nodes that listen at addresses of the cluster. They also let `respondents.rs` watch a node that
-//! starts from an old copy of its disk.
+//! starts from an old copy of its disk, and they record the snapshots that reach a node.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::future::{Either, select};
-use raft_rsm::raft_core::{Member, NodeId};
+use raft_rsm::raft_core::{LogIndex, Member, NodeId};
 use raft_rsm::transport::{CallError, Connector, Inbox, Packet, Reply, Service};
 use raft_rsm::wire::{Request, read_request};
 use raft_rsm::{Identity, Transport};
@@ -47,6 +48,14 @@ pub(super) struct Ports {
     /// the same cluster id).
     pub(super) second_is_connected: bool,
     pub(super) old_copies: BTreeMap<NodeId, Respondents>,
+    /// The inbox of the current process of each node.
+    inboxes: BTreeMap<NodeId, Arc<NodeInbox>>,
+}
+
+struct NodeInbox {
+    inner: Arc<dyn Inbox>,
+    /// See [`AnyCluster::incoming_snapshot`].
+    snapshot: AtomicU64,
 }
 
 struct NodeTransport {
@@ -79,6 +88,12 @@ impl AnyCluster {
     pub(super) fn connector_of(&self, id: NodeId, checks_start: bool) -> Arc<dyn Connector> {
         let inner = self.network().connector_to(FIRST_CLIENT.saturating_add(id.0), &self.ids());
         Arc::new(NodeConnector { cluster: self.clone(), id, checks_start, inner })
+    }
+
+    /// Returns the last index of the newest snapshot of which a chunk has reached the node's current process.
+    pub(crate) fn incoming_snapshot(&self, id: NodeId) -> Option<LogIndex> {
+        let index = self.ports().inboxes.get(&id)?.snapshot.load(Ordering::Relaxed);
+        (index > 0).then_some(LogIndex(index))
     }
 
     /// Drops the handlers of all processes, because they hold references to the cluster.
@@ -128,10 +143,24 @@ pub(super) fn unreachable(to: NodeId) -> CallError {
     CallError::NotSent { to, reason: "it cannot be reached".to_owned() }
 }
 
+impl Inbox for NodeInbox {
+    fn deliver(&self, packet: Packet) {
+        if let Packet::SnapshotChunk(chunk) = &packet {
+            self.snapshot.fetch_max(chunk.meta.last.index.0, Ordering::Relaxed);
+        }
+        self.inner.deliver(packet);
+    }
+
+    fn disconnected(&self, peer: NodeId) {
+        self.inner.disconnected(peer);
+    }
+}
+
 #[async_trait]
 impl Transport for NodeTransport {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
-        self.inner.start(Arc::clone(&inbox), Arc::clone(&service));
+        let watched = Arc::new(NodeInbox { inner: Arc::clone(&inbox), snapshot: 0.into() });
+        self.inner.start(Arc::clone(&watched) as _, Arc::clone(&service));
         let endpoint = Endpoint { identity: self.identity, process: self.process, inbox, service };
         let mut ports = self.cluster.ports();
         ports
@@ -139,8 +168,9 @@ impl Transport for NodeTransport {
             .entry(self.identity.node)
             .and_modify(|all| all.restart(self.cluster.now()));
         let before = ports.nodes.insert(self.identity.node, endpoint);
+        let old_inbox = ports.inboxes.insert(self.identity.node, watched);
         drop(ports);
-        drop(before);
+        drop((before, old_inbox));
     }
 
     fn set_peers(&self, peers: &[Member]) {

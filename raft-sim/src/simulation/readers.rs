@@ -1,5 +1,8 @@
 //! Reads and subscribes in the processes of the nodes that stay, while their leader departs. Unlike a client, these
 //! callers do not repeat a request, so they show each refusal.
+//!
+//! Only one failure is no fault of the departure: a read may time out if its node was receiving or restoring a
+//! snapshot while the read waited.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -9,11 +12,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::{Either, join, join_all, select};
-use raft_rsm::{Consistency, LogIndex, NodeId};
+use raft_rsm::{Consistency, LogIndex, NodeId, QueryError, SubscriptionError};
 
 use crate::cluster::{AnyCluster, AnyReplica};
 use crate::nemesis::{Departure, Nemesis};
 use crate::random::Random;
+
+const EXCUSED: &str = "reads that time out behind a snapshot";
 
 pub(super) struct Readers<'a> {
     cluster: &'a AnyCluster,
@@ -51,8 +56,15 @@ impl Readers<'_> {
         let Some(mut items) = replica.subscribe(query, LogIndex::ZERO) else { return };
         let subscription = async {
             loop {
-                if let Err(error) = self.reporting(id, items.next()).await? {
-                    return Some(error.to_string());
+                let applied = replica.status().applied;
+                match self.reporting(id, items.next()).await? {
+                    Ok(_) => {}
+                    Err(SubscriptionError::Interrupted { .. })
+                        if self.has_awaited_snapshot(id, applied) =>
+                    {
+                        self.cluster.count(EXCUSED);
+                    }
+                    Err(error) => return Some(error.to_string()),
                 }
             }
         };
@@ -72,14 +84,24 @@ impl Readers<'_> {
         let mut pause_max = Duration::from_millis(8);
         while !self.has_departed.load(Ordering::Relaxed) {
             let consistency = *random.choose(&[Consistency::Linearizable, Consistency::Lease]);
+            let applied = replica.status().applied;
             match self.reporting(id, replica.query(query, consistency)?).await {
                 Ok(()) => self.cluster.count("answered reads beside departures"),
+                Err(QueryError::TimedOut) if self.has_awaited_snapshot(id, applied) => {
+                    self.cluster.count(EXCUSED);
+                }
                 Err(error) => return Some(error.to_string()),
             }
             self.cluster.sleep(random.duration(&(Duration::ZERO..pause_max))).await;
             pause_max += pause_max / 16;
         }
         None
+    }
+
+    /// Returns whether the node has been receiving or restoring a snapshot during the read that ends now. `applied`
+    /// is the node's applied index at the start of that read.
+    fn has_awaited_snapshot(&self, id: NodeId, applied: LogIndex) -> bool {
+        self.cluster.incoming_snapshot(id).is_some_and(|last| last > applied)
     }
 
     /// Tells the checkers of each poll of `call`, because each may begin a read.
@@ -92,3 +114,6 @@ impl Readers<'_> {
         .await
     }
 }
+
+#[cfg(test)]
+mod tests;

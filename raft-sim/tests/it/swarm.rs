@@ -224,3 +224,11 @@ fn snapshot_is_repeated_soon_after_a_briefly_full_disk() {
 fn operator_ends_a_verification_that_awaits_a_wiped_voter() {
     subject().run(15_002_798, &Bounds::default(), None).unwrap();
 }
+
+/// The settings of these runs let a snapshot outlast `request_timeout`, and their leaders depart.
+#[test]
+fn departure_is_not_blamed_for_a_slow_snapshot() {
+    for seed in [17_003_017, 24_570_460] {
+        subject().run(seed, &Bounds::default(), None).unwrap();
+    }
+}
