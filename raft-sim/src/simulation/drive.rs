@@ -5,6 +5,7 @@
 //! - A step does not return, for example because a state machine loops in `apply`. Safe code cannot interrupt
 //!   such a step. So the steps run in a thread of their own, which is abandoned in this case.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::panic::resume_unwind;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -21,7 +22,12 @@ use crate::executor::{Step, WORLD};
 use crate::names::TaskKind;
 
 /// How long a single step can take, in seconds of real time. A usual step takes microseconds.
-const STEP_SECONDS_MAX: u32 = if cfg!(test) { 3 } else { 30 };
+const STEP_SECONDS_MAX: u32 = 30;
+
+thread_local! {
+    /// The limit for the runs that this thread starts. The test of the limit lowers it.
+    static STEP_SECONDS: Cell<u32> = const { Cell::new(STEP_SECONDS_MAX) };
+}
 
 impl Run {
     /// Runs the cluster until `story` has ended or there is a violation. It is a violation if the
@@ -67,7 +73,7 @@ impl Run {
             let is_stuck = now == steps && !self.recorder.is_busy();
             steps = now;
             seconds = if is_stuck { seconds + 1 } else { 0 };
-            if seconds >= STEP_SECONDS_MAX {
+            if seconds >= STEP_SECONDS.get() {
                 let problem =
                     format!("{} has not returned for {seconds} s of real time", self.last_run());
                 return self.violate("liveness", problem);

@@ -60,6 +60,7 @@ fn run_with_spinning_task_names_the_task() {
 
 #[test]
 fn run_with_looping_state_machine_names_the_node() {
+    STEP_SECONDS.set(3);
     let looping = || loop {
         thread::park();
     };
