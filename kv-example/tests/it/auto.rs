@@ -31,8 +31,7 @@ fn founding_waits_for_all_nodes_and_names_the_missing() {
     nodes.start(2);
     nodes.assert_waits_for(2, &["(node 3 does not answer"]);
     nodes.assert_waits_for(1, &["(node 3 does not answer"]);
-    nodes.node(2).signal("TERM");
-    assert_eq!(nodes.node(2).wait(), 0);
+    nodes.terminate(2);
     nodes.start(2);
     nodes.start(3);
     nodes.wait_for_one_cluster();
@@ -121,7 +120,7 @@ fn new_nodes_wait_until_they_are_added() {
     [4, 5].into_iter().for_each(|id| nodes.start(id));
     for id in [4, 5] {
         nodes.assert_waits_for(id, &[&format!("has no node {id}"), "add"]);
-        nodes.run(&["add", "--id", &id.to_string(), "--address", &nodes.address(id)]).ok();
+        nodes.add(id, nodes.address(id));
     }
     assert_eq!(nodes.wait_for_one_cluster(), cluster);
     nodes.wipe(4);

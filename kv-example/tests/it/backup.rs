@@ -7,17 +7,16 @@ use std::process::Command;
 use serde_json::Value;
 #[cfg(unix)]
 use test_support::Ran;
-use test_support::{Process, eventually};
+use test_support::{Process, wait_until};
 
-use crate::process::{Cluster, PROGRAM, run};
+use crate::process::{Cluster, NO_ELECTION, PROGRAM, led_by_first, run, start_cluster};
 
 #[test]
 fn backups_under_load_have_all_earlier_writes() {
-    let mut cluster = Cluster::start(1, &["--snapshot-log-bytes", "100000"]);
-    let path = |name: &str| cluster.dir().join(name).display().to_string();
+    let mut cluster = start_cluster(1, &["--snapshot-log-bytes", "100000"]);
     let data = cluster.data(1).display().to_string();
-    let text = path("text");
-    let backups = ["first", "second", "third", "fourth"].map(path);
+    let text = cluster.path("text");
+    let backups = ["first", "second", "third", "fourth"].map(|name| cluster.path(name));
     fs::write(&text, format!("{}\n", "word ".repeat(50)).repeat(10_000)).unwrap();
     let members = cluster.members.clone();
     std::thread::scope(|scope| {
@@ -43,7 +42,7 @@ fn backups_under_load_have_all_earlier_writes() {
 
 #[test]
 fn inspect_shows_files_and_entries_of_running_node() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     cluster.run(&["put", "key", "first"]).ok();
     cluster.run(&["snapshot"]).ok();
     cluster.run(&["put", "key", "two\nlines"]).ok();
@@ -67,19 +66,26 @@ fn inspect_shows_files_and_entries_of_running_node() {
 
 #[test]
 fn restore_refuses_backup_whose_end_is_missing() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     cluster.run(&["put", "key", "value"]).ok();
-    let path = |name: &str| cluster.dir().join(name).display().to_string();
     let data = cluster.data(1).display().to_string();
-    let backup = path("backup");
+    let backup = cluster.path("backup");
     run(&["backup", "--data", &data, "--to", &backup]).ok();
     let restore = |to| {
-        run(&["restore", "--from", &backup, "--data", &path(to), "--members", "1=localhost:1"])
+        run(&[
+            "restore",
+            "--from",
+            &backup,
+            "--data",
+            &cluster.path(to),
+            "--members",
+            "1=localhost:1",
+        ])
     };
     // Simulate a backup from an object store, which keeps no empty directories.
-    fs::remove_dir(path("backup/snapshots")).unwrap();
+    fs::remove_dir(cluster.path("backup/snapshots")).unwrap();
     restore("whole").ok();
-    let log = path("backup/log/00000000000000000001.log");
+    let log = cluster.path("backup/log/00000000000000000001.log");
     let bytes = fs::read(&log).unwrap();
     fs::write(&log, &bytes[..bytes.len() - 1]).unwrap();
     restore("cut").fails(2, &[&log, "damaged"]);
@@ -88,7 +94,7 @@ fn restore_refuses_backup_whose_end_is_missing() {
 
 #[test]
 fn node_refuses_interrupted_restore_until_it_is_repeated() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "key", "value"]).ok();
     let dir = cluster.data(1);
     let members = cluster.members.clone();
@@ -107,7 +113,8 @@ fn node_refuses_interrupted_restore_until_it_is_repeated() {
             drop(interrupted);
         }
         for mode in [&[][..], &["--auto"], &["--init"], &["--join"], &["--rejoin"]] {
-            run(&[&["node", "--id", "1", "--cluster", &members, "--data", &data], mode].concat())
+            cluster
+                .refused_start(1, mode)
                 .fails(2, &[&data, "the copy is incomplete", "run it again"]);
         }
         run(&["inspect", "--data", &data]).fails(2, &["the copy is incomplete"]);
@@ -121,7 +128,7 @@ fn node_refuses_interrupted_restore_until_it_is_repeated() {
 
 #[test]
 fn backup_to_url_is_restored_or_names_the_feature() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "key", "in the snapshot"]).ok();
     cluster.run(&["snapshot"]).ok();
     cluster.run(&["put", "other", "in the log"]).ok();
@@ -160,7 +167,7 @@ fn backup_to_url_is_restored_or_names_the_feature() {
 fn backup_to_url_aborts_its_upload_at_a_signal() {
     use std::io::{BufRead, BufReader, Write};
 
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     let text = cluster.dir().join("text");
     fs::write(&text, format!("{}\n", "x".repeat(1_000_000)).repeat(6)).unwrap();
     cluster.run(&["import", text.to_str().unwrap()]).ok();
@@ -212,9 +219,7 @@ fn warnings(cluster: &Cluster, id: usize) -> String {
 
 fn back_up(data: &Path, to: &Path) -> String {
     let to = to.to_str().unwrap();
-    let args =
-        ["backup", "--data", data.to_str().unwrap(), "--to", to, "--timeout", "30", "--json"];
-    let ran = run(&args).ok();
+    let ran = run(&["backup", "--data", data.to_str().unwrap(), "--to", to, "--json"]).ok();
     let summary = ran.json();
     assert_eq!(
         summary["warnings"].as_array().unwrap().len(),
@@ -226,16 +231,16 @@ fn back_up(data: &Path, to: &Path) -> String {
 
 #[test]
 fn backup_warns_of_outdated_removed_or_lone_node() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     cluster.run(&["put", "key", "first"]).ok();
     for id in 1..=3 {
-        eventually("a current backup", || warnings(&cluster, id).is_empty().then_some(()));
+        wait_until("a current backup", || warnings(&cluster, id).is_empty());
     }
     cluster.kill(3);
     cluster.run(&["put", "key", "second"]).ok();
-    eventually("a warning", || warnings(&cluster, 3).contains("is outdated").then_some(()));
+    wait_until("a warning", || warnings(&cluster, 3).contains("is outdated"));
     cluster.run(&["remove", "--id", "3"]).ok();
-    eventually("a warning", || warnings(&cluster, 3).contains("not a member").then_some(()));
+    wait_until("a warning", || warnings(&cluster, 3).contains("not a member"));
     (1..=2).for_each(|id| cluster.kill(id));
     assert!(warnings(&cluster, 1).contains("no leader of its cluster answers"));
 }
@@ -243,23 +248,22 @@ fn backup_warns_of_outdated_removed_or_lone_node() {
 /// An earlier backup stands for the directory of a leader whose disk is stuck.
 #[test]
 fn outdated_backup_of_the_leader_names_another_node() {
-    let cluster = Cluster::start(3, &[]);
-    let leader = cluster.leader();
+    let cluster = led_by_first(3, NO_ELECTION, &[]);
+    let leader = 1;
     let stuck = cluster.dir().join("stuck");
     back_up(&cluster.data(leader), &stuck);
     cluster.run(&["put", "key", "value"]).ok();
-    eventually("the warning names a follower", || {
+    wait_until("the warning names a follower", || {
         let text = back_up(&stuck, tempfile::tempdir_in(cluster.dir()).unwrap().path());
-        (text.contains("is outdated") && !text.contains(&format!("node {leader} "))).then_some(())
+        text.contains("is outdated") && !text.contains(&format!("node {leader} "))
     });
 }
 
 #[test]
 fn restore_ends_watches_and_takes_any_id() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "key", "kept"]).ok();
-    let path = |name: &str| cluster.dir().join(name).display().to_string();
-    let backup = path("backup");
+    let backup = cluster.path("backup");
     let members = cluster.members.clone();
     let data = |id| cluster.data(id).display().to_string();
     let old = data(1);
@@ -267,8 +271,7 @@ fn restore_ends_watches_and_takes_any_id() {
     let renamed = members.replacen("1=", "7=", 1);
     run(&["backup", "--data", &old, "--to", &backup]).ok();
     cluster.run(&["put", "key", "undone"]).ok();
-    let watch = ["watch", "--cluster", &members, "--from", "1", "--timeout", "1"];
-    let watcher = Process::start(Command::new(PROGRAM).args(watch));
+    let watcher = Process::start(&mut cluster.command(&["watch", "--from", "1"]));
     assert!(watcher.line(1).ends_with("undone"));
 
     cluster.lose(1);

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use test_support::{Process, Ran, TIME_LIMIT, free_members};
 
-use crate::process::{Cluster, PROGRAM, run};
+use crate::process::{Cluster, run, start_cluster};
 
 /// Returns every file below a directory, with its content.
 pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -35,7 +35,7 @@ fn node(id: &str, members: &str, data: &Path, init: bool) -> Ran {
 
 /// Returns a cluster whose only node has run and is stopped.
 fn stopped() -> Cluster {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     for number in 0..20 {
         cluster.run(&["put", &format!("key{number}"), &"value".repeat(100)]).ok();
     }
@@ -150,7 +150,7 @@ fn directory_of_another_node_is_refused() {
 #[test]
 fn directory_of_another_cluster_is_refused() {
     let other = stopped();
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     cluster.kill(1);
     let before = files(&other.data(1));
     node("1", &cluster.members, &other.data(1), false)
@@ -160,7 +160,7 @@ fn directory_of_another_cluster_is_refused() {
 
 #[test]
 fn directory_in_use_is_refused() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     let data = cluster.data(1);
     node("1", &cluster.members, &data, false).fails(2, &[data.to_str().unwrap(), "uses it"]);
     assert!(cluster.node(1).runs());
@@ -199,7 +199,7 @@ fn damaged_file_is_reported_with_position() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn node_stops_on_disk_failure_without_data_loss() {
     let mut cluster = stopped();
-    let args = cluster.command(1, false);
+    let args = cluster.node_args(1, &[]);
     // A limit on the file size simulates a failing disk: a write that would exceed it fails.
     let script = "trap '' XFSZ; ulimit -f 600; exec \"$0\" \"$@\"";
     let mut shell = Command::new("sh");
@@ -225,8 +225,8 @@ fn node_stops_on_disk_failure_without_data_loss() {
 
 #[test]
 fn node_survives_random_bytes_on_its_port() {
-    let mut cluster = Cluster::start(1, &[]);
-    let address = cluster.members.trim_start_matches("1=").to_owned();
+    let mut cluster = start_cluster(1, &[]);
+    let address = cluster.address(1).to_owned();
     let huge_frame = [0xff; 64];
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 200], &huge_frame] {
         let mut stream = TcpStream::connect(&address).unwrap();
@@ -276,10 +276,9 @@ fn invalid_options_and_files_are_refused() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs /dev/stdin")]
 fn import_reads_a_pipe_only_up_to_a_too_long_line() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     let import = |file: &str, text: &[u8]| {
-        let mut command = Command::new(PROGRAM);
-        command.args(["import", "--cluster", &cluster.members, file]);
+        let mut command = cluster.command(&["import", file]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let import = Process::spawn(&mut command);
         (import.write(text).is_ok(), import.end())

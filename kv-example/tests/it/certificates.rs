@@ -5,17 +5,17 @@
 mod openssl;
 
 use std::fs;
-use std::io::{BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
 use test_support::http::{self, Response};
-use test_support::{Browser, Ran, eventually};
+use test_support::{Browser, Ran, eventually, wait_until};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
 
-use crate::process::{Cluster, PROGRAM, run};
+use crate::process::{Cluster, PROGRAM, run, start_cluster};
 
 type Https = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
@@ -48,15 +48,9 @@ impl Certs {
 
     /// Returns when the cluster has a leader.
     fn cluster(&self, count: usize) -> Cluster {
-        let options = [
-            "--tls",
-            &self.path("node{id}"),
-            "--http",
-            "127.0.0.1:0",
-            "--http-tokens",
-            &self.path("tokens"),
-        ];
-        let cluster = Cluster::start(count, &options);
+        let files = ["--tls", &self.path("node{id}"), "--http-tokens", &self.path("tokens")];
+        let options = [&files[..], &["--http", "127.0.0.1:0"]].concat();
+        let cluster = start_cluster(count, &options);
         self.run(&cluster, "read", &["scan"]).ok();
         cluster
     }
@@ -104,9 +98,8 @@ fn commands_need_a_certificate_with_their_role() {
     let mut cluster = certs.cluster(3);
     certs.run(&cluster, "write", &["put", "k", "v"]).ok();
     certs.run(&cluster, "write", &["lease", "grant", "--ttl", "5"]).ok();
-    let mut get = Command::new(PROGRAM);
-    get.args(["get", "--cluster", &cluster.members, "k"]).env("RAFT_TLS", certs.path("read"));
-    assert_eq!(Ran::of(&mut get).ok().text(), "v\n");
+    let get = Ran::of(cluster.command(&["get", "k"]).env("RAFT_TLS", certs.path("read")));
+    assert_eq!(get.ok().text(), "v\n");
 
     // The command must not wait for this deadline.
     cluster.run(&["get", "k", "--timeout", "600"]).fails(2, &["requires TLS"]);
@@ -132,7 +125,7 @@ fn running_node_takes_renewed_and_revoked_certificates() {
     fs::rename(certs.path("alice"), certs.path("stolen")).unwrap();
     certs.change(&["--renew", "--days", "1"]).ok();
     cluster.node(1).signal("HUP");
-    eventually("the reload", || cluster.node(1).logged().find("SIGHUP"));
+    cluster.node(1).logs(&["SIGHUP"]);
     let status = certs.run(&cluster, "stolen", &["status"]).ok();
     assert!(status.stderr.contains("node 1 has a certificate that expires in 2"), "{status:?}");
 
@@ -229,17 +222,8 @@ fn wrong_tls_options_are_explained() {
     fs::remove_file(certs.path("authority.json")).unwrap();
     certs.change(&["--cluster", "1=127.0.0.1:1"]).fails(2, &["restore this file"]);
 
-    let node = [
-        "node",
-        "--id",
-        "1",
-        "--cluster",
-        "1=127.0.0.1:0",
-        "--init",
-        "--data",
-        &certs.path("data"),
-    ];
-    let node = |options: &[&str]| run(&[&node[..], options].concat());
+    let cluster = Cluster::new(PROGRAM, 1, &["--init"]);
+    let node = |options: &[&str]| cluster.refused_start(1, options);
     node(&["--tls", &certs.path("")]).fails(2, &["tls.crt"]);
     node(&["--tls-accept-plain"]).fails(2, &["needs --tls"]);
     node(&["--http", "127.0.0.1:0", "--http-tokens", "tokens"]).fails(2, &["needs --tls"]);
@@ -291,7 +275,7 @@ fn https_logs_each_cause_of_a_refusal() {
         for _ in 0..20 {
             certs.ask(cluster.http(1), proof, "GET", "/v1/kv").fails(401, "unauthenticated");
         }
-        eventually(line, || cluster.node(1).logged().find(line));
+        cluster.node(1).logs(&[line]);
     }
 }
 
@@ -301,9 +285,7 @@ fn revocation_ends_open_watches() {
     let cluster = certs.cluster(1);
     let node = cluster.http(1);
     let token = certs.token("read");
-    eventually("the new token", || {
-        (certs.ask(node, &token, "GET", "/v1/kv").status == 200).then_some(())
-    });
+    wait_until("the new token", || certs.ask(node, &token, "GET", "/v1/kv").status == 200);
     let mut watches = [
         certs.send(node, "", "GET", &format!("/v1/watch?access_token={token}")),
         certs.send(node, "read", "GET", "/v1/watch"),
@@ -314,8 +296,8 @@ fn revocation_ends_open_watches() {
     fs::write(certs.path("tokens"), "a mistake").unwrap();
     certs.change(&["--revoke", "read"]).ok();
     for watch in &mut watches {
-        eventually("the end of the watch", || {
-            (watch.read(&mut [0; 1024]).unwrap_or(0) == 0).then_some(())
+        wait_until("the end of the watch", || {
+            watch.read_line(&mut String::new()).unwrap_or(0) == 0
         });
     }
 }
@@ -344,7 +326,7 @@ fn page_over_https_needs_a_valid_token() {
 #[test]
 fn stalled_handshakes_displace_no_http_client() {
     let certs = Certs::new();
-    let cluster = Cluster::start(
+    let cluster = start_cluster(
         1,
         &["--tls", &certs.path("node1"), "--http", "127.0.0.1:0", "--http-connections-max", "16"],
     );
@@ -363,10 +345,9 @@ fn stalled_handshakes_displace_no_http_client() {
 #[test]
 fn node_in_transition_serves_both_and_says_so() {
     let certs = Certs::new();
-    let mut cluster = Cluster::start(1, &["--http", "127.0.0.1:0"]);
+    let mut cluster = start_cluster(1, &["--http", "127.0.0.1:0"]);
     cluster.run(&["put", "k", "v"]).ok();
     assert!(!cluster.node(1).logged().contains("TLS"));
-    cluster.kill(1);
     cluster.restart_with(1, &["--tls", &certs.path("node1"), "--tls-accept-plain"]);
     certs.run(&cluster, "read", &["get", "k"]).ok();
     http::get(cluster.http(1), "/v1/kv/k").is(200);
@@ -389,6 +370,6 @@ fn openssl_commands_of_the_manual_work() {
     let script = script.trim_start_matches("sh").replace("10.0.0.1", "127.0.0.1");
     let certs = Certs(tempfile::tempdir().unwrap());
     Ran::of(Command::new("sh").args(["-ec", &script]).current_dir(certs.path(""))).ok();
-    let cluster = Cluster::start(1, &["--tls", &certs.path("node1")]);
+    let cluster = start_cluster(1, &["--tls", &certs.path("node1")]);
     certs.run(&cluster, "alice", &["put", "k", "v"]).ok();
 }

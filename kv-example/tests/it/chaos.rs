@@ -19,7 +19,7 @@ use raft_sim::checkers::linearizability::{Verdict, check};
 use raft_sim::history::{Ended, History, OperationId};
 use raft_sim::model::register::{Reply, Request, VersionedStore};
 
-use crate::process::Cluster;
+use crate::process::{Cluster, start_cluster};
 
 /// The number of clients that read and write a few keys. Their history is checked.
 const READERS_AND_WRITERS: u32 = 14;
@@ -43,8 +43,7 @@ fn seconds() -> Duration {
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn chaos_over_the_binary_protocol() {
     let chaos = Chaos::start(&[]);
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("history.jsonl");
+    let path = chaos.cluster().path("history.jsonl");
     let (report, once) = chaos.run(|chaos| {
         std::thread::scope(|scope| {
             let once = scope.spawn(|| binary::write_once(chaos));
@@ -89,7 +88,7 @@ struct Chaos {
 
 impl Chaos {
     fn start(options: &[&str]) -> Chaos {
-        let cluster = Cluster::start(3, options);
+        let cluster = start_cluster(3, options);
         cluster.leader();
         let (over, kills, stops) = Default::default();
         Chaos { cluster: Mutex::new(cluster), begin: Instant::now(), over, kills, stops }
@@ -124,7 +123,7 @@ impl Chaos {
     fn disturb(&self) {
         const AWAY: Duration = Duration::from_millis(700);
         const QUIET: Duration = Duration::from_millis(1_000);
-        while !self.over.load(Ordering::SeqCst) {
+        while !self.over.load(Ordering::SeqCst) || self.kills.load(Ordering::SeqCst) == 0 {
             let leader = self.cluster().leader();
             if self.kills.load(Ordering::SeqCst) <= self.stops.load(Ordering::SeqCst) {
                 self.cluster().kill(leader);

@@ -1,16 +1,15 @@
 //! Tests of the output and the exit code of each command.
 
 use std::fs;
-use std::process::Command;
 
 use serde_json::{Value, json};
-use test_support::{Process, Ran, eventually};
+use test_support::{Process, Ran, wait_until};
 
-use crate::process::{Cluster, PROGRAM, run};
+use crate::process::{Cluster, run, start_cluster};
 
 #[test]
 fn commands_write_read_list_and_delete_keys() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     let print = |args: &[&str]| cluster.run(args).ok().text().to_owned();
     assert_eq!(print(&["put", "a", "one"]), "1\n");
     assert_eq!(print(&["put", "a", "two"]), "2\n");
@@ -40,7 +39,7 @@ fn commands_write_read_list_and_delete_keys() {
 
 #[test]
 fn txn_writes_all_keys_or_none() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     let print = |args: &[&str]| cluster.run(args).ok().text().to_owned();
     print(&["put", "old", "a=b"]);
     let made =
@@ -59,7 +58,7 @@ fn txn_writes_all_keys_or_none() {
 
 #[test]
 fn lease_end_deletes_keys_and_watch_reports_it() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     let print = |args: &[&str]| cluster.run(args).ok().text().to_owned();
     let lease = print(&["lease", "grant", "--ttl", "600"]);
     let lease = lease.trim_end();
@@ -77,10 +76,10 @@ fn lease_end_deletes_keys_and_watch_reports_it() {
     cluster.run(&["put", "k", "v", "--lease", lease]).fails(1, &["no lease", lease]);
     cluster.run(&["lease", "grant", "--ttl", "0"]).fails(2, &["seconds"]);
     // On a busy machine, the lease may end before the put.
-    eventually("a put within its lease", || {
+    wait_until("a put within its lease", || {
         let brief = print(&["lease", "grant", "--ttl", "1"]);
         let put = cluster.run(&["put", "worker/2", "dying", "--lease", brief.trim_end()]);
-        (put.code == Some(0)).then_some(())
+        put.code == Some(0)
     });
     // The command returns after the fourth event, the deletion of `worker/2` at the end of its
     // lease. The lease must end although there are no more writes.
@@ -102,11 +101,10 @@ fn lease_end_deletes_keys_and_watch_reports_it() {
 
 #[test]
 fn watch_survives_outage_longer_than_timeout() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "a", "before"]).ok();
-    let mut watch = Command::new(PROGRAM);
-    watch.args(["watch", "--cluster", &cluster.members, "--from", "1", "--timeout", "1"]);
-    let mut watch = Process::start(watch.args(["--count", "2"]));
+    let watch = ["watch", "--from", "1", "--timeout", "3", "--count", "2"];
+    let mut watch = Process::start(&mut cluster.command(&watch));
     assert!(watch.line(0).ends_with("\tput\ta\t1\tbefore"));
     cluster.kill(1);
     // The watch prints a note when it has waited for its whole timeout. The test restarts the node
@@ -120,19 +118,17 @@ fn watch_survives_outage_longer_than_timeout() {
 
 #[test]
 fn watch_of_lost_history_exits_1() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "a", "v"]).ok();
     cluster.run(&["snapshot"]).ok();
-    cluster.kill(1);
     cluster.restart(1);
     cluster.run(&["watch", "--from", "1"]).fails(1, &["forgotten"]);
 }
 
 #[test]
 fn export_returns_imported_bytes() {
-    let cluster = Cluster::start(1, &[]);
-    let file = cluster.dir().join("text");
-    let path = file.to_str().unwrap();
+    let cluster = start_cluster(1, &[]);
+    let path = &cluster.path("text");
     cluster.run(&["export"]).fails(1, &["no text"]);
     let long: Vec<u8> = (0..300).flat_map(|line| format!("line {line}\n").into_bytes()).collect();
     let texts: [&[u8]; 9] = [
@@ -147,7 +143,7 @@ fn export_returns_imported_bytes() {
         b"a\nb",
     ];
     for text in texts {
-        fs::write(&file, text).unwrap();
+        fs::write(path, text).unwrap();
         cluster.run(&["import", path, "--window", "7"]).ok();
         assert!(cluster.run(&["export"]).ok().stdout == text, "{}", text.escape_ascii());
     }
@@ -158,32 +154,30 @@ fn export_returns_imported_bytes() {
 
 #[test]
 fn export_refuses_missing_lines_and_partial_import() {
-    let cluster = Cluster::start(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
-    let file = cluster.dir().join("text");
-    let path = file.to_str().unwrap();
-    fs::write(&file, "one\ntwo\nthree\n").unwrap();
+    let cluster = start_cluster(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
+    let path = &cluster.path("text");
+    fs::write(path, "one\ntwo\nthree\n").unwrap();
     cluster.run(&["import", path]).ok();
     cluster.run(&["delete", "0000000002"]).ok();
     cluster.run(&["export"]).fails(1, &["line 2 of 3", "0000000002"]);
-    fs::write(&file, format!("one\n{}\n", "x".repeat(101))).unwrap();
+    fs::write(path, format!("one\n{}\n", "x".repeat(101))).unwrap();
     cluster.run(&["import", path]).fails(1, &[path, "line 2", "101 bytes", "100"]);
-    fs::write(&file, "line\n".repeat(20)).unwrap();
+    fs::write(path, "line\n".repeat(20)).unwrap();
     cluster.run(&["import", path]).fails(1, &[path, "store is full"]);
     cluster.run(&["export"]).fails(1, &["import of 20 lines", "run it again"]);
-    fs::write(&file, format!("one\n{}\n", "x".repeat(100))).unwrap();
+    fs::write(path, format!("one\n{}\n", "x".repeat(100))).unwrap();
     cluster.run(&["import", path]).ok();
-    assert_eq!(cluster.run(&["export"]).ok().stdout, fs::read(&file).unwrap());
+    assert_eq!(cluster.run(&["export"]).ok().stdout, fs::read(path).unwrap());
 }
 
 fn import(cluster: &Cluster, text: &str) -> Ran {
-    let file = cluster.dir().join("text");
-    fs::write(&file, text).unwrap();
-    cluster.run(&["import", file.to_str().unwrap(), "--window", "1"])
+    fs::write(cluster.path("text"), text).unwrap();
+    cluster.run(&["import", "text", "--window", "1"])
 }
 
 #[test]
 fn refused_import_keeps_the_earlier_text() {
-    let cluster = Cluster::start(1, &["--value-bytes-max", "1000", "--quota-bytes", "1500"]);
+    let cluster = start_cluster(1, &["--value-bytes-max", "1000", "--quota-bytes", "1500"]);
     let is_refused = |text: &str, reason: &str| {
         import(&cluster, text).fails(1, &[reason]);
         assert_eq!(cluster.run(&["export"]).ok().text(), "earlier\n");
@@ -199,7 +193,7 @@ fn refused_import_keeps_the_earlier_text() {
 
 #[test]
 fn import_replaces_a_text_that_has_filled_the_quota() {
-    let cluster = Cluster::start(1, &["--quota-bytes", "2000"]);
+    let cluster = start_cluster(1, &["--quota-bytes", "2000"]);
     for (large, small) in
         [("a\n".repeat(20), "b\n"), ("a".repeat(3000), "b\nc\n"), ("a".repeat(3000), "")]
     {
@@ -211,7 +205,7 @@ fn import_replaces_a_text_that_has_filled_the_quota() {
 
 #[test]
 fn refused_import_keeps_progress_and_keys_beyond_it() {
-    let cluster = Cluster::start(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
+    let cluster = start_cluster(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
     let text = "a\n".repeat(30);
     import(&cluster, &text).fails(1, &["store is full"]);
     cluster.run(&["delete", "0000000009"]).ok();
@@ -227,7 +221,7 @@ fn refused_import_keeps_progress_and_keys_beyond_it() {
 
 #[test]
 fn import_compares_more_keys_than_one_page_has() {
-    let cluster = Cluster::start(1, &["--quota-bytes", "60000"]);
+    let cluster = start_cluster(1, &["--quota-bytes", "60000"]);
     import(&cluster, &"a\n".repeat(400)).fails(1, &["store is full"]);
     import(&cluster, &"a\n".repeat(270)).ok();
     // Without the manifest, all lines count as the user's keys.
@@ -238,17 +232,16 @@ fn import_compares_more_keys_than_one_page_has() {
 
 #[test]
 fn import_accepts_keys_that_already_hold_its_lines() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     cluster.run(&["put", "0000000002", "two"]).ok();
     import(&cluster, "one\ntwo\n").ok();
 }
 
 #[test]
 fn import_does_not_overwrite_other_keys() {
-    let cluster = Cluster::start(1, &[]);
-    let file = cluster.dir().join("text");
-    let path = file.to_str().unwrap();
-    fs::write(&file, "one\ntwo\n").unwrap();
+    let cluster = start_cluster(1, &[]);
+    let path = &cluster.path("text");
+    fs::write(path, "one\ntwo\n").unwrap();
     cluster.run(&["put", "0000000002", "mine"]).ok();
     cluster.run(&["import", path]).fails(1, &[path, "0000000002", "no import wrote"]);
     assert_eq!(cluster.run(&["get", "0000000002"]).ok().text(), "mine\n");
@@ -258,7 +251,7 @@ fn import_does_not_overwrite_other_keys() {
 
 #[test]
 fn configured_limits_are_enforced() {
-    let cluster = Cluster::start(1, &["--key-bytes-max", "4", "--value-bytes-max", "6"]);
+    let cluster = start_cluster(1, &["--key-bytes-max", "4", "--value-bytes-max", "6"]);
     cluster.run(&["put", "four", "sixsix"]).ok();
     cluster.run(&["put", "five5", "v"]).fails(1, &["five5", "key has 5 bytes, the limit is 4"]);
     cluster.run(&["put", "k", "seven77"]).fails(1, &["value has 7 bytes, the limit is 6"]);
@@ -268,8 +261,9 @@ fn configured_limits_are_enforced() {
 
 #[test]
 fn status_lists_reachable_and_unreachable_nodes() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     let leader = cluster.leader();
+    cluster.wait_until_applied();
     let gone = leader % 3 + 1;
     cluster.kill(gone);
     let status = cluster.status();
@@ -307,7 +301,7 @@ fn status_lists_reachable_and_unreachable_nodes() {
 
 #[test]
 fn commands_exit_2_without_majority() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     let leader = cluster.leader();
     for id in (1..=3).filter(|id| *id != leader) {
         cluster.kill(id);

@@ -2,16 +2,15 @@
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use futures::StreamExt;
 use kv_example::clerk::Clerk;
 use kv_example::connect::{connect, within};
 use kv_example::store::Version;
 use kv_example::text::{self, Import};
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, eventually, wait_until};
 
-use crate::process::Cluster;
+use crate::process::start_cluster;
 
 /// Returns different lines of many lengths.
 fn text(lines: usize) -> Vec<u8> {
@@ -35,7 +34,7 @@ fn import(members: &str, text: &[u8], at_half: impl FnOnce() + Send) {
     };
     let imported = runtime.block_on(async {
         let members = members.parse().unwrap();
-        let clerk = Clerk::new(connect(&members, within(Duration::from_secs(60))).unwrap());
+        let clerk = Clerk::new(connect(&members, within(TIME_LIMIT)).unwrap());
         let window = NonZeroUsize::new(64).unwrap();
         Import { clerk: &clerk, survey, window, progress: &progress }.run(text).await
     });
@@ -46,7 +45,7 @@ fn import(members: &str, text: &[u8], at_half: impl FnOnce() + Send) {
 #[test]
 fn acknowledged_writes_survive_crash_of_all_nodes() {
     let text = text(2_000);
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     let leader = cluster.leader();
     let members = cluster.members.clone();
     import(&members, &text, || cluster.kill(leader));
@@ -63,7 +62,7 @@ fn acknowledged_writes_survive_crash_of_all_nodes() {
 #[test]
 fn lagging_node_gets_snapshot_and_keeps_it() {
     let text = text(3_000);
-    let mut cluster = Cluster::start(3, &["--snapshot-log-bytes", "50000"]);
+    let mut cluster = start_cluster(3, &["--snapshot-log-bytes", "50000"]);
     let leader = cluster.leader();
     let missing = leader % 3 + 1;
     cluster.kill(missing);
@@ -79,7 +78,6 @@ fn lagging_node_gets_snapshot_and_keeps_it() {
     // After the leader is killed, there is a majority only if the restarted node takes part.
     cluster.kill(leader);
     assert!(cluster.run(&["export"]).ok().stdout == text, "the export differs from the file");
-    cluster.kill(missing);
     cluster.restart(missing);
     assert!(cluster.run(&["export"]).ok().stdout == text, "the export differs after a restart");
 }
@@ -87,7 +85,7 @@ fn lagging_node_gets_snapshot_and_keeps_it() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn node_stops_on_signal_and_restarts() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "k", "v"]).ok();
     for name in ["TERM", "INT"] {
         cluster.node(1).signal(name);
@@ -102,7 +100,7 @@ fn node_stops_on_signal_and_restarts() {
 #[test]
 fn rounds_of_kills_under_load_lose_no_write() {
     let rounds = std::env::var("KILL_ROUNDS").map_or(7, |rounds| rounds.parse().unwrap());
-    let mut cluster = Cluster::start(3, &["--snapshot-log-bytes", "50000"]);
+    let mut cluster = start_cluster(3, &["--snapshot-log-bytes", "50000"]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
     let client = connect(&cluster.members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
@@ -122,7 +120,7 @@ fn rounds_of_kills_under_load_lose_no_write() {
     let count = || acknowledged.lock().unwrap().len();
     for round in 0..rounds {
         let before = count();
-        eventually("more writes succeed", || (count() > before + 100).then_some(()));
+        wait_until("more writes succeed", || count() > before + 100);
         // Seven rounds kill each possible set of nodes.
         let victims = (1..=3).filter(|id| (round % 7 + 1) >> (id - 1) & 1 == 1);
         victims.clone().for_each(|id| cluster.kill(id));

@@ -4,7 +4,7 @@ use std::fs;
 
 use test_support::{Ran, eventually};
 
-use crate::process::{Cluster, run};
+use crate::process::{Cluster, run, start_cluster};
 
 /// Flips a bit of `text` in a file of a stopped node.
 pub(crate) fn damage(cluster: &Cluster, id: usize, folder: &str, text: &str) {
@@ -19,23 +19,9 @@ pub(crate) fn damage(cluster: &Cluster, id: usize, folder: &str, text: &str) {
     panic!("node {id} has no {text} in {folder}");
 }
 
-fn failed_start(cluster: &Cluster, id: usize) -> Ran {
-    let ran = run(&cluster.command(id, false).iter().map(String::as_str).collect::<Vec<_>>());
-    assert_eq!(ran.code, Some(2), "{ran:?}");
-    ran
-}
-
-fn wait_until_all_have_applied(cluster: &Cluster) {
-    eventually("all nodes have applied the log", || {
-        let all = cluster.status();
-        let last = all.iter().filter_map(|status| status["last"]["index"].as_u64()).max()?;
-        all.iter().all(|status| status["applied"] == last).then_some(())
-    });
-}
-
 #[test]
 fn damaged_last_record_loses_no_acknowledged_write() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     cluster.run(&["put", "key", "before"]).ok();
     cluster.kill(3);
     cluster.run(&["put", "key", "acknowledged"]).ok();
@@ -46,7 +32,7 @@ fn damaged_last_record_loses_no_acknowledged_write() {
     cluster.kill(intact);
     damage(&cluster, damaged, "log", "acknowledged");
     cluster.restart(3);
-    let ran = failed_start(&cluster, damaged);
+    let ran = cluster.refused_start(damaged, &[]);
     assert!(ran.stderr.contains("no voter that answers has entry"), "{ran:?}");
 
     // Two nodes are enough for the repair. The test then kills the intact node, so that the
@@ -62,40 +48,37 @@ fn damaged_last_record_loses_no_acknowledged_write() {
 
 #[test]
 fn running_cluster_replaces_damaged_log_and_snapshot() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     for folder in ["log", "snapshots"] {
         let value = format!("value in {folder}");
         cluster.run(&["put", folder, &value]).ok();
-        wait_until_all_have_applied(&cluster);
+        cluster.wait_until_applied();
         if folder == "snapshots" {
             // Compaction keeps the latest entries. Write so many entries that the node needs its
             // snapshot to start.
-            let text = cluster.dir().join("text");
-            fs::write(&text, "line\n".repeat(6000)).unwrap();
-            cluster.run(&["import", text.to_str().unwrap()]).ok();
+            fs::write(cluster.path("text"), "line\n".repeat(6000)).unwrap();
+            cluster.run(&["import", "text"]).ok();
+            cluster.wait_until_applied();
             cluster.run(&["snapshot"]).ok();
         }
         let damaged = cluster.leader() % 3 + 1;
         cluster.kill(damaged);
         damage(&cluster, damaged, folder, &value);
         cluster.restart(damaged);
-        eventually("the repaired node leads", || {
-            cluster.run(&["transfer", "--to", &damaged.to_string()]);
-            let is_repaired = cluster.node(damaged).logged().contains("the log is repaired");
-            (is_repaired && cluster.leader() == damaged).then_some(())
-        });
+        cluster.node(damaged).logs(&["the log is repaired"]);
+        cluster.make_leader(damaged);
         assert_eq!(cluster.run(&["get", folder]).ok().text().trim_end(), value);
     }
 }
 
 #[test]
 fn single_damaged_node_starts_only_after_accepted_loss() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "key", "before"]).ok();
     cluster.run(&["put", "key", "acknowledged"]).ok();
     cluster.kill(1);
     damage(&cluster, 1, "log", "acknowledged");
-    failed_start(&cluster, 1).fails(2, &["damaged at byte", "of term 1", "--accept-loss"]);
+    cluster.refused_start(1, &[]).fails(2, &["damaged at byte", "of term 1", "--accept-loss"]);
 
     let data = cluster.data(1).display().to_string();
     let inspected = run(&["inspect", "--data", &data, "--entries", ".."]);
@@ -111,24 +94,24 @@ fn single_damaged_node_starts_only_after_accepted_loss() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs cp")]
 fn node_on_old_copy_is_reported_and_readmitted() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     let copy = cluster.dir().join("copy");
     // Only the leader that received the node's acknowledgement can detect that the node has lost
     // entries. So repeat the attempt if a slow machine causes an election.
     let (leader, old) = eventually("both nodes report the old copy", || {
         cluster.run(&["put", "key", "before"]).ok();
-        wait_until_all_have_applied(&cluster);
+        cluster.wait_until_applied();
         let leader = cluster.leader();
         let old = leader % 3 + 1;
         Ran::of(std::process::Command::new("cp").arg("-R").arg(cluster.data(old)).arg(&copy)).ok();
         for value in ["acknowledged", "last"] {
             cluster.run(&["put", "key", value]).ok();
-            wait_until_all_have_applied(&cluster);
+            cluster.wait_until_applied();
         }
         cluster.lose(old);
         fs::rename(&copy, cluster.data(old)).unwrap();
         cluster.restart(old);
-        wait_until_all_have_applied(&cluster);
+        cluster.wait_until_applied();
         let status = cluster.status();
         [leader, old]
             .iter()
@@ -136,9 +119,7 @@ fn node_on_old_copy_is_reported_and_readmitted() {
             .then_some((leader, old))
     });
     for id in [leader, old] {
-        eventually("the report is logged", || {
-            cluster.node(id).logged().find("has forgotten entries")
-        });
+        cluster.node(id).logs(&["has forgotten entries"]);
     }
     assert!(cluster.run(&["status"]).stderr.contains(&format!("node {old} forgot")));
     cluster.kill(leader);

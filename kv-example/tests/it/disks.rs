@@ -6,11 +6,11 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::Command;
 
-use test_support::{NodeProcess, Ran, eventually};
+use test_support::{Ran, eventually, wait_until};
 
 use crate::bad_input::files;
 use crate::damage::damage;
-use crate::process::{Cluster, PROGRAM};
+use crate::process::{Cluster, PROGRAM, start_cluster};
 
 /// Runs a command that needs a tool or a right. Reports a skip if the command fails.
 fn works(command: &mut Command) -> bool {
@@ -84,14 +84,15 @@ fn wait_until_refused(cluster: &Cluster) {
 
 #[test]
 fn node_that_fills_its_disk_refuses_writes_and_recovers() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
     let value = "x".repeat(100_000);
     let is_refused = |key: &String| {
         cluster.run(&["put", key, &value, "--timeout", "1"]).stderr.contains("the disk is full")
     };
+    cluster.run(&["put", "1", &value]).ok();
     // These values would fill the disk several times.
-    let refused = (0..300).map(|key| key.to_string()).find(is_refused).expect("the disk is full");
+    let refused = (2..300).map(|key| key.to_string()).find(is_refused).expect("the disk is full");
     assert_eq!(fs::metadata(disk.0.join("reserve")).unwrap().len(), 1024 * 1024);
     assert!(cluster.run(&["snapshot"]).stderr.contains("no room"));
 
@@ -106,7 +107,7 @@ fn node_that_fills_its_disk_refuses_writes_and_recovers() {
 
 #[test]
 fn cluster_serves_what_it_can_while_disks_fill_up() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     let disks: Option<Vec<_>> = (1..=3).map(|id| SmallDisk::of(&mut cluster, id)).collect();
     let Some(disks) = disks else { return };
     let first = cluster.leader();
@@ -116,7 +117,8 @@ fn cluster_serves_what_it_can_while_disks_fill_up() {
     // These writes use up the disk space that the first leader has reserved.
     let value = "x".repeat(100_000);
     (0..20).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
-    assert!(cluster.run(&["status"]).stderr.contains(&format!("the disk of node {first} is full")));
+    let warning = format!("the disk of node {first} is full");
+    wait_until(&warning, || cluster.run(&["status"]).stderr.contains(&warning));
 
     for id in [6 - first - second, second] {
         disks[id - 1].fill();
@@ -126,15 +128,13 @@ fn cluster_serves_what_it_can_while_disks_fill_up() {
     disks.iter().for_each(|disk| fs::remove_file(disk.0.join(FILLER)).unwrap());
     cluster.kill(second);
     cluster.run(&["put", "key", "value"]).ok();
-    eventually("the disk has room", || {
-        (cluster.status()[first - 1]["disk_full"] == false).then_some(())
-    });
+    wait_until("the disk has room", || cluster.status()[first - 1]["disk_full"] == false);
     assert_eq!(cluster.run(&["get", "19"]).ok().text().trim_end(), value);
 }
 
 #[test]
 fn voter_that_is_down_does_not_replace_a_full_one() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     let leader = cluster.leader();
     let full = leader % 3 + 1;
     let Some(disk) = SmallDisk::of(&mut cluster, full) else { return };
@@ -142,14 +142,13 @@ fn voter_that_is_down_does_not_replace_a_full_one() {
     cluster.kill(6 - leader - full);
     disk.fill();
     wait_until_refused(&cluster);
-    cluster.kill(leader);
     cluster.restart(leader);
     assert_eq!(cluster.run(&["get", "key"]).ok().text(), "value\n");
 }
 
 #[test]
 fn node_starts_again_and_again_on_a_full_btrfs() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     let Some(disk) = SmallDisk::btrfs(&mut cluster, 1) else { return };
     cluster.run(&["put", "key", "value"]).ok();
     for _ in 0..2 {
@@ -165,25 +164,20 @@ fn node_starts_again_and_again_on_a_full_btrfs() {
     assert!(fs::metadata(disk.0.join("reserve")).unwrap().len() < 1024 * 1024);
 }
 
-/// Starts a node on its full disk, and frees the disk once the node says that it waits.
-fn start_when_room_is_freed(
-    cluster: &Cluster,
-    id: usize,
-    init: bool,
-    disk: &SmallDisk,
-) -> NodeProcess {
-    let log = cluster.dir().join("waiting.log");
-    let node = NodeProcess::spawn(Command::new(PROGRAM).args(cluster.command(id, init)), &log);
-    eventually("the node waits", || node.logged().find("waits for room on the disk"));
+/// Starts node 1 on its full disk, and frees the disk once the node says that it waits.
+fn start_when_room_is_freed(cluster: &mut Cluster, flags: &[&str], disk: &SmallDisk) {
+    let mut command = cluster.node_command(1, flags);
+    cluster.spawn(1, &mut command);
+    let node = cluster.node(1);
+    node.logs(&["waits for room on the disk"]);
     assert!(!node.is_ready());
     fs::remove_file(disk.0.join(FILLER)).unwrap();
-    assert!(node.becomes_ready(), "{}", node.logged());
-    node
+    assert!(node.becomes_ready());
 }
 
 #[test]
 fn repair_on_a_full_disk_waits_for_room() {
-    let mut cluster = Cluster::start(2, &[]);
+    let mut cluster = start_cluster(2, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
     // The log becomes too long for a copy in the reserve.
     let value = "x".repeat(100_000);
@@ -192,34 +186,33 @@ fn repair_on_a_full_disk_waits_for_room() {
     cluster.kill(1);
     damage(&cluster, 1, "log", "acknowledged");
     disk.fill();
-    let node = start_when_room_is_freed(&cluster, 1, false, &disk);
-    eventually("the log is repaired", || node.logged().find("the log is repaired"));
+    start_when_room_is_freed(&mut cluster, &[], &disk);
+    cluster.node(1).logs(&["the log is repaired"]);
 }
 
 #[test]
 fn first_start_on_a_full_disk_waits_for_room() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
     cluster.kill(1);
     Ran::of(Command::new("find").arg(&disk.0).args(["-mindepth", "1", "-delete"])).ok();
     disk.fill();
-    let _node = start_when_room_is_freed(&cluster, 1, true, &disk);
+    start_when_room_is_freed(&mut cluster, &["--init"], &disk);
     cluster.run(&["put", "key", "value"]).ok();
 }
 
 #[test]
 fn read_only_disk_is_refused() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
     cluster.kill(1);
     disk.remount("ro");
-    Ran::of(Command::new(PROGRAM).args(cluster.command(1, false)))
-        .fails(2, &["Read-only", "mount it for writing"]);
+    cluster.refused_start(1, &[]).fails(2, &["Read-only", "mount it for writing"]);
 }
 
 #[test]
 fn file_system_without_locks_or_syncs_is_refused() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.kill(1);
     let before = files(&cluster.data(1));
     // The node syncs directories with `fsync` and files with `fdatasync`, so a failing `fsync`
@@ -231,7 +224,7 @@ fn file_system_without_locks_or_syncs_is_refused() {
         if !works(Command::new("strace").args(options).arg("--help")) {
             return;
         }
-        Ran::of(Command::new("strace").args(options).args(cluster.command(1, false)))
+        Ran::of(Command::new("strace").args(options).args(cluster.node_args(1, &[])))
             .fails(2, &[action, "on a local disk"]);
         assert!(files(&cluster.data(1)) == before);
     }

@@ -1,22 +1,20 @@
 //! Tests the habits that the program shares with `raft-service`: variables, stdin, units and JSON.
 
 use std::fs::{self, File};
-use std::process::Command;
 
 use serde_json::{Value, json};
 use test_support::Ran;
 
-use crate::process::{Cluster, PROGRAM};
+use crate::process::start_cluster;
 
 #[test]
 fn put_without_value_reads_stdin_unless_it_is_empty() {
-    let cluster = Cluster::start(1, &["--value-bytes-max", "1KiB"]);
+    let cluster = start_cluster(1, &["--value-bytes-max", "1KiB"]);
     let file = cluster.dir().join("stdin");
     let put = |value: &[&str], stdin: &[u8]| {
         fs::write(&file, stdin).unwrap();
-        let mut command = Command::new(PROGRAM);
-        command.args(["put", "k"]).args(value).env("RAFT_CLUSTER", &cluster.members);
-        Ran::from(command.stdin(File::open(&file).unwrap()).output().unwrap())
+        let mut command = cluster.command(&["put", "k"]);
+        Ran::from(command.args(value).stdin(File::open(&file).unwrap()).output().unwrap())
     };
     put(&["-"], b"unused").ok();
     assert_eq!(cluster.run(&["get", "k"]).ok().stdout, b"-\n");
@@ -30,12 +28,10 @@ fn put_without_value_reads_stdin_unless_it_is_empty() {
 
 #[test]
 fn commands_print_json_for_a_plain_list() {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     let json = |line: &str| -> Value {
-        let mut command = Command::new(PROGRAM);
-        command.args(line.split(' ')).arg("--json").current_dir(cluster.dir());
-        command.env("RAFT_CLUSTER", cluster.members.trim_start_matches("1="));
-        Ran::of(&mut command).ok().json()
+        let mut command = cluster.command(&line.split(' ').collect::<Vec<_>>());
+        Ran::of(command.arg("--json").env("RAFT_CLUSTER", cluster.address(1))).ok().json()
     };
     assert_eq!(json("put k v --timeout 1m"), json!({ "key": "k", "version": 1 }));
     assert_eq!(json("txn --put k=w")["revision"], json("get k")["modified"]);

@@ -21,22 +21,27 @@ mod watches;
 
 use test_support::eventually;
 
-use crate::process::Cluster;
+use crate::process::{Cluster, LATE_ELECTION, led_by_first, start_cluster};
 
-/// Starts nodes that serve HTTP on free ports.
+const HTTP: [&str; 2] = ["--http", "127.0.0.1:0"];
+
+/// Starts nodes that serve HTTP on free ports. A request fails during an election, so several nodes get a
+/// long election timeout.
 fn cluster(count: usize, options: &[&str]) -> Cluster {
-    let mut all = vec!["--http", "127.0.0.1:0"];
-    all.extend(options);
-    Cluster::start(count, &all)
+    let options = [&HTTP, options].concat();
+    match count {
+        1 => start_cluster(1, &options),
+        _ => led_by_first(count, LATE_ELECTION, &options),
+    }
 }
 
 /// Returns the HTTP address of the leader, once all running nodes know the leader.
 fn leader(cluster: &Cluster) -> &str {
-    cluster.http(eventually("all nodes know the leader", || {
+    eventually("all nodes know the leader", || {
         let statuses = cluster.status();
         let mut running = statuses.iter().filter(|status| status["reachable"] == true);
         let leader = running.next()?["leader"].as_u64()?;
         let is_known = running.all(|status| status["leader"] == leader);
-        is_known.then(|| usize::try_from(leader).expect("a small number"))
-    }))
+        cluster.http_if_it_runs(leader.try_into().unwrap()).filter(|_| is_known)
+    })
 }

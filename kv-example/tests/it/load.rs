@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kv_example::clerk::{Clerk, PutError};
 use kv_example::connect::{connect, within};
 use kv_example::store::{Version, Versioned};
-use test_support::TIME_LIMIT;
+use test_support::{TIME_LIMIT, wait_until};
 
 /// Clients that run until they are stopped. Each one writes its own key.
 pub(crate) struct Load {
@@ -42,6 +42,13 @@ impl Load {
     /// Returns the number of acknowledged writes.
     pub(crate) fn writes(&self) -> u64 {
         self.writes.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the clients have made more writes.
+    #[track_caller]
+    pub(crate) fn goes_on(&self) {
+        let before = self.writes();
+        wait_until("the clients go on", || self.writes() > before + 20);
     }
 
     /// Stops the clients, and returns the number of acknowledged writes. Panics if a client has

@@ -17,7 +17,7 @@ use raft_rsm::transport::{CallError, Connector, TcpLimits, TokioConnector};
 use raft_rsm::wire::{Request, read_request};
 use test_support::TIME_LIMIT;
 
-use crate::process::Cluster;
+use crate::process::start_cluster;
 
 /// A connector that loses the next `answers_to_lose` answers. The node has already carried out the
 /// calls.
@@ -59,7 +59,7 @@ impl Connector for Lossy {
 }
 
 fn with_lossy_clerk<F: Future<Output = ()>>(test: impl FnOnce(Clerk, Arc<Lossy>) -> F) {
-    let cluster = Cluster::start(1, &[]);
+    let cluster = start_cluster(1, &[]);
     // The test waits for a leader. Otherwise the first lost answer could be a refusal by a node
     // without a leader, and not the answer to the write.
     cluster.leader();
@@ -70,7 +70,10 @@ fn with_lossy_clerk<F: Future<Output = ()>>(test: impl FnOnce(Clerk, Arc<Lossy>)
         let answers_to_lose = AtomicUsize::new(0);
         let calls = AtomicUsize::new(0);
         let lossy = Arc::new(Lossy { inner, answers_to_lose, calls });
-        let client = Client::new(Arc::clone(&lossy) as _, runtime, within(TIME_LIMIT));
+        // A call that times out would be a further lost answer.
+        let mut options = within(TIME_LIMIT);
+        options.call_timeout = TIME_LIMIT / 2;
+        let client = Client::new(Arc::clone(&lossy) as _, runtime, options);
         test(Clerk::new(client), lossy).await;
     });
 }

@@ -2,11 +2,11 @@
 
 use test_support::{free_address, free_members};
 
-use crate::process::{Cluster, run, start_node};
+use crate::process::{run, start_cluster};
 
 #[test]
 fn nodes_find_member_at_new_address() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = start_cluster(3, &[]);
     cluster.run(&["put", "k", "before"]).ok();
     cluster.kill(2);
     let address = free_address();
@@ -23,7 +23,7 @@ fn nodes_find_member_at_new_address() {
 
 #[test]
 fn restarted_node_ignores_changed_cluster_text() {
-    let mut cluster = Cluster::start(1, &[]);
+    let mut cluster = start_cluster(1, &[]);
     cluster.run(&["put", "k", "v"]).ok();
     cluster.kill(1);
     // The new `--cluster` text omits this node, and names two nodes that do not exist.
@@ -40,13 +40,8 @@ fn restarted_node_ignores_changed_cluster_text() {
 
 #[test]
 fn node_outside_cluster_text_starts_with_listen_option() {
-    let cluster = Cluster::start(1, &[]);
-    let address = free_address();
-    let data = cluster.dir().join("node9").display().to_string();
-    let command =
-        ["node", "--id", "9", "--cluster", &cluster.members, "--data", &data, "--init", "--listen"];
-    let command: Vec<String> = command.into_iter().chain([&*address]).map(str::to_owned).collect();
-    let _node = start_node(&command, &cluster.dir().join("node9.log")).expect("the node starts");
+    let mut cluster = start_cluster(1, &[]);
+    let address = cluster.join(9, "--init");
     let status = run(&["status", "--json", "--cluster", &format!("9={address}")]).ok().json();
     let own = status.as_array().unwrap().iter().find(|status| status["id"] == 9).unwrap();
     assert_eq!(own["role"], "follower");

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use test_support::http::get;
-use test_support::{NodeProcess, Ran, eventually};
+use test_support::{Ran, eventually};
 
-use crate::process::{PROGRAM, run, start_node};
+use crate::process::{Cluster, PROGRAM, run};
 
 /// Adds the addresses 10.0.0.2 and 2001:db8::2 to the loopback interface. Packets to any other
 /// address of 2001:db8::/32 are lost.
@@ -78,23 +78,11 @@ fn serve_names() {
     });
 }
 
-/// Starts nodes with these ids and more options, and returns them with their data.
-fn start(members: &str, ids: &[usize], options: &[&str]) -> (tempfile::TempDir, Vec<NodeProcess>) {
-    let dir = tempfile::tempdir().unwrap();
-    let start = |id: &usize| {
-        let data = dir.path().join(id.to_string());
-        let id = id.to_string();
-        let args = ["node", "--init", "--id", &id, "--cluster", members, "--data"];
-        let mut args = args.map(str::to_owned).to_vec();
-        args.push(data.display().to_string());
-        args.extend(options.iter().map(|option| (*option).to_owned()));
-        start_node(&args, &dir.path().join(format!("log{id}"))).unwrap()
-    };
-    let nodes = std::thread::scope(|scope| {
-        let starting: Vec<_> = ids.iter().map(|id| scope.spawn(move || start(id))).collect();
-        starting.into_iter().map(|node| node.join().unwrap()).collect()
-    });
-    (dir, nodes)
+/// Returns nodes with these addresses and options, and starts none of them.
+fn listed(members: &str, options: &[&str]) -> Cluster {
+    let mut cluster = Cluster::new(PROGRAM, 0, options);
+    members.clone_into(&mut cluster.members);
+    cluster
 }
 
 #[test]
@@ -104,11 +92,12 @@ fn leader_is_elected_with_dead_first_name_server() {
     }
     let _dead = UdpSocket::bind("127.0.0.2:53").unwrap();
     serve_names();
-    let members = "1=node1.test:7101,2=node2.test:7101,3=node3.test:7101";
-    let _nodes = start(members, &[1, 2, 3], &[]);
-    eventually("a value is written", || {
-        (run(&["put", "--cluster", members, "key", "value"]).code == Some(0)).then_some(())
-    });
+    let mut cluster = listed("1=node1.test:7101,2=node2.test:7101,3=node3.test:7101", &[]);
+    for id in 1..=3 {
+        let mut command = cluster.node_command(id, &["--init"]);
+        cluster.spawn(id, &mut command);
+    }
+    cluster.run(&["put", "key", "value"]).ok();
 }
 
 #[test]
@@ -126,7 +115,7 @@ fn command_ends_in_time_without_name_server() {
 fn node_is_reached_despite_silent_address_of_its_name() {
     let hosts = "2001:db8::3 node\n10.0.0.2 node\n";
     if is_in_own_network("node_is_reached_despite_silent_address_of_its_name", hosts, "") {
-        let _node = start("1=10.0.0.2:7101", &[1], &[]);
+        let _node = listed("1=10.0.0.2:7101", &[]).init();
         run(&["put", "--cluster", "1=node:7101", "key", "value"]).ok();
     }
 }
@@ -136,7 +125,8 @@ fn node_with_loopback_name_listens_for_other_machines() {
     // Debian maps the machine's own name to 127.0.1.1, as in the first line.
     let hosts = "127.0.1.1 alpha\n10.0.0.3 beta\n";
     if is_in_own_network("node_with_loopback_name_listens_for_other_machines", hosts, "") {
-        let _node = start("1=alpha:7101,2=beta:7101", &[1], &["--http", "alpha:8101"]);
+        let mut cluster = listed("1=alpha:7101,2=beta:7101", &["--http", "alpha:8101"]);
+        cluster.restart_with(1, &["--init"]);
         TcpStream::connect("10.0.0.2:7101").unwrap();
         TcpStream::connect("10.0.0.2:8101").unwrap();
     }
@@ -147,27 +137,18 @@ fn automatic_node_waits_until_its_own_name_is_known() {
     if !is_in_own_network("automatic_node_waits_until_its_own_name_is_known", "", "") {
         return;
     }
-    let dir = tempfile::tempdir().unwrap();
-    let members = "1=alpha:7101";
-    let data = dir.path().join("data");
-    std::fs::create_dir(&data).unwrap();
-    let args = ["node", "--auto", "--id", "1", "--cluster", members, "--http", "127.0.0.1:8101"];
-    let args = [&args[..], &["--data", data.to_str().unwrap()]].concat();
-    let args: Vec<_> = args.into_iter().map(str::to_owned).collect();
+    let mut cluster = listed("1=alpha:7101", &["--http", "127.0.0.1:8101"]);
     // Start twice: the node must wait both at its first start and when it already has data.
     for _ in 0..2 {
         std::fs::write(hosts_file(), "").unwrap();
-        let mut node =
-            NodeProcess::spawn(Command::new(PROGRAM).args(&args), &dir.path().join("log"));
-        eventually("the node says why it waits", || {
-            assert!(node.runs(), "{}", node.logged());
-            node.logged().contains("waits for its own name: alpha").then_some(())
-        });
+        cluster.spawn_auto(1, &[]);
+        cluster.node(1).logs(&["waits for its own name: alpha"]);
         get("127.0.0.1:8101", "/healthz").is(200);
         assert!(get("127.0.0.1:8101", "/readyz").is(503).text().contains("alpha"));
         std::fs::write(hosts_file(), "10.0.0.2 alpha\n").unwrap();
-        eventually("the node is ready", || node.is_ready().then_some(()));
-        run(&["put", "--cluster", members, "key", "value"]).ok();
+        assert!(cluster.node(1).becomes_ready());
+        cluster.run(&["put", "key", "value"]).ok();
+        cluster.kill(1);
     }
 }
 
@@ -176,7 +157,7 @@ fn node_listens_on_the_new_address_of_its_name() {
     if !is_in_own_network("node_listens_on_the_new_address_of_its_name", "10.0.0.2 alpha\n", "") {
         return;
     }
-    let _node = start("1=alpha:7101", &[1], &["--http", "alpha:8101"]);
+    let _node = listed("1=alpha:7101", &["--http", "alpha:8101"]).init();
     Ran::of(Command::new("ip").args(["address", "add", "10.0.0.9/32", "dev", "lo"])).ok();
     std::fs::write(hosts_file(), "10.0.0.9 alpha\n").unwrap();
     for port in [7101, 8101] {
@@ -191,7 +172,7 @@ fn node_listens_on_all_addresses_of_its_name() {
     // The machine lacks the second address.
     let hosts = "10.0.0.2 alpha\n10.0.0.77 alpha\n2001:db8::2 alpha\n";
     if is_in_own_network("node_listens_on_all_addresses_of_its_name", hosts, "") {
-        let _node = start("1=alpha:7101", &[1], &["--http", "alpha:8101"]);
+        let _node = listed("1=alpha:7101", &["--http", "alpha:8101"]).init();
         for host in ["10.0.0.2", "[2001:db8::2]"] {
             run(&["put", "--cluster", &format!("1={host}:7101"), "key", "value"]).ok();
             get(&format!("{host}:8101"), "/healthz").is(200);

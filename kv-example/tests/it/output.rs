@@ -5,41 +5,31 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, Write, pipe};
 use std::process::{Command, Stdio};
 
-use test_support::{Process, eventually, free_members};
+use test_support::Process;
 
-use crate::process::{PROGRAM, run};
+use crate::process::{Cluster, PROGRAM};
 
 /// Nodes whose stdout and stderr go to the same place.
 struct Nodes {
-    members: String,
+    /// These are not in `cluster`, which would redirect their output.
     children: Vec<Process>,
-    _dir: tempfile::TempDir,
+    cluster: Cluster,
 }
 
 impl Nodes {
     fn start(count: usize, output: impl Fn() -> Stdio) -> Nodes {
-        let members = free_members(count);
-        let dir = tempfile::tempdir().unwrap();
-        let start = |id: usize| {
-            let data = dir.path().join(id.to_string());
-            let id = id.to_string();
-            let mut command = Command::new(PROGRAM);
-            command
-                .args(["node", "--init", "--id", &id, "--cluster", &members, "--data"])
-                .arg(data);
+        let cluster = Cluster::new(PROGRAM, count, &["--init"]);
+        let start = |id| {
+            let mut command = cluster.node_command(id, &[]);
             Process::spawn(command.env("RUST_LOG", "trace").stdout(output()).stderr(output()))
         };
         let children = (1..=count).map(start).collect();
-        let nodes = Nodes { members, _dir: dir, children };
-        nodes.assert_writable("first");
-        nodes
+        cluster.run(&["put", "first", "value"]).ok();
+        Nodes { children, cluster }
     }
 
     fn assert_writable(&self, key: &str) {
-        eventually("a value is written", || {
-            let put = run(&["put", "--cluster", &self.members, key, "value"]);
-            (put.code == Some(0)).then_some(())
-        });
+        self.cluster.run(&["put", key, "value"]).ok();
     }
 
     /// Stops the last node with a signal, and asserts that it succeeds.

@@ -1,9 +1,7 @@
 //! Tests of rolling upgrades, with nodes and clients of each earlier release. `.ci/released` builds
 //! the programs of the releases, and runs these tests.
 
-use std::process::Command;
-
-use test_support::{Ran, eventually, released};
+use test_support::{Ran, client_command, released, wait_until};
 
 use crate::load::Load;
 use crate::process::{Cluster, PROGRAM};
@@ -27,7 +25,8 @@ struct Upgrade {
 impl Upgrade {
     fn start(release: &str, clients: usize) -> Upgrade {
         let old = program_of(release);
-        let cluster = Cluster::start_as(&old, 3, &OPTIONS);
+        let mut cluster = Cluster::new(&old, 3, &OPTIONS).init();
+        PROGRAM.clone_into(&mut cluster.program);
         let load = Load::start(&cluster.members, clients);
         let mut upgrade = Upgrade { old, cluster, load, keys: 0 };
         upgrade.use_both_clients();
@@ -36,9 +35,7 @@ impl Upgrade {
 
     #[track_caller]
     fn run(&self, program: &str, args: &[&str]) -> Ran {
-        let (command, rest) = args.split_first().unwrap();
-        let members = ["--cluster", &*self.cluster.members];
-        Ran::of(Command::new(program).arg(command).args(members).args(rest)).ok()
+        Ran::of(client_command(program, args).args(["--cluster", &self.cluster.members])).ok()
     }
 
     /// Stores a key with the client of each program, and reads it with the other client.
@@ -58,27 +55,22 @@ impl Upgrade {
     fn replace(&mut self, ids: &[usize], program: &str, options: &[&str]) {
         self.cluster.options = OPTIONS.iter().chain(options).map(|&text| text.to_owned()).collect();
         for &id in ids {
-            self.cluster.replace(id, program);
+            program.clone_into(&mut self.cluster.program);
+            self.cluster.restart(id);
+            PROGRAM.clone_into(&mut self.cluster.program);
             self.use_both_clients();
-            self.lead(id);
+            self.cluster.make_leader(id);
             self.use_both_clients();
             self.run(&self.old, &["snapshot"]);
         }
     }
 
-    fn lead(&self, id: usize) {
-        let transfer = ["transfer", "--to", &id.to_string()];
-        eventually("the node leads", || {
-            (self.cluster.run(&transfer).code == Some(0)).then_some(())
-        });
-    }
-
     /// Waits until at least this version of the store is active on all nodes.
     fn wait_for_version(&self, version: u64) {
-        eventually("the version is in force", || {
+        wait_until("the version is in force", || {
             let status = self.cluster.status();
             let in_force = status.iter().filter(|node| node["version"].as_u64() >= Some(version));
-            (in_force.count() == 3).then_some(())
+            in_force.count() == 3
         });
     }
 
@@ -145,6 +137,12 @@ fn upgrade_from_0_1_4_and_back_serves_both_clients() {
     upgrade_and_return("0.1.4", "2");
 }
 
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_from_0_1_5_and_back_serves_both_clients() {
+    upgrade_and_return("0.1.5", "2");
+}
+
 /// Each cluster has one node of the current program, and nodes of two different releases. Each
 /// program leads while the nodes compare their checksums at least twice.
 #[test]
@@ -153,12 +151,12 @@ fn upgrade_with_several_releases_shows_no_divergence() {
     let mut upgrade = Upgrade::start("0.1.0", 16);
     upgrade.replace(&[3], PROGRAM, &[]);
     let distance = raft_rsm::Options::new(raft_rsm::NodeId(1)).divergence_check_entries;
-    for release in ["0.1.1", "0.1.2", "0.1.3", "0.1.4"] {
+    for release in ["0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5"] {
         upgrade.replace(&[2], &program_of(release), &[]);
         for id in 1..=3 {
-            upgrade.lead(id);
+            upgrade.cluster.make_leader(id);
             let enough = upgrade.load.writes() + 2 * distance;
-            eventually("the clients write", || (upgrade.load.writes() > enough).then_some(()));
+            wait_until("the clients write", || upgrade.load.writes() > enough);
         }
     }
     upgrade.end();

@@ -8,13 +8,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use test_support::http::{ask, get};
-use test_support::released;
+use test_support::{copy_dir, released};
 
-use crate::process::{Cluster, run};
-use crate::recovery::copy;
+use crate::process::{Cluster, PROGRAM, run};
 
-const ARCHIVES: [&[u8]; 2] =
-    [include_bytes!("stored/0.1.3.tar.gz"), include_bytes!("stored/0.1.4.tar.gz")];
+const ARCHIVES: [&[u8]; 3] = [
+    include_bytes!("stored/0.1.3.tar.gz"),
+    include_bytes!("stored/0.1.4.tar.gz"),
+    include_bytes!("stored/0.1.5.tar.gz"),
+];
 
 /// Sends the requests of `make.sh` that have an `Idempotency-Key` once more. Each gets the stored
 /// response, and changes nothing.
@@ -69,7 +71,7 @@ fn releases() -> Vec<PathBuf> {
 
 /// Returns a cluster of one node, which is down and has no directory.
 fn without_data() -> Cluster {
-    Cluster::new(1, &["--http", "127.0.0.1:0"])
+    Cluster::new(PROGRAM, 1, &["--http", "127.0.0.1:0"])
 }
 
 /// Starts the node with `options`, and compares its data with that of the release.
@@ -79,7 +81,6 @@ fn assert_opens(cluster: &mut Cluster, release: &Path, options: &[&str]) {
     assert_is_complete(cluster, release);
     // The node has now rewritten the data in its current formats.
     cluster.run(&["snapshot"]).ok();
-    cluster.kill(1);
     cluster.restart_with(1, options);
     assert_is_complete(cluster, release);
 }
@@ -89,7 +90,7 @@ fn node_opens_complete_data_of_each_release() {
     for release in releases() {
         for options in [&[][..], &["--auto"]] {
             let mut cluster = without_data();
-            copy(&release.join("node"), &cluster.data(1));
+            copy_dir(&release.join("node"), &cluster.data(1));
             assert_opens(&mut cluster, &release, options);
         }
     }
@@ -102,7 +103,7 @@ fn backup_of_each_release_is_restored_completely() {
         let mut cluster = without_data();
         let backup = cluster.dir().join("backup");
         let data = cluster.data(1);
-        copy(&release.join("backup"), &backup);
+        copy_dir(&release.join("backup"), &backup);
         let from = backup.to_str().unwrap();
         let to = data.to_str().unwrap();
         run(&["restore", "--from", from, "--data", to, "--members", &cluster.members]).ok();
@@ -112,19 +113,24 @@ fn backup_of_each_release_is_restored_completely() {
 
 /// Returns nodes that are down and have no directories, with the unpacked archive beside them.
 fn with_archive(archive: &[u8], count: usize) -> Cluster {
-    let cluster = Cluster::new(count, &["--http", "127.0.0.1:0"]);
+    let cluster = Cluster::new(PROGRAM, count, &["--http", "127.0.0.1:0"]);
     released::unpack(archive, cluster.dir());
     cluster
 }
 
 #[track_caller]
 fn assert_matches_archive(cluster: &Cluster) {
-    let stored = |name| fs::read_to_string(cluster.dir().join(name)).unwrap();
-    let lease = cluster.run(&["lease", "show", "--json", stored("lease").trim()]).ok().json();
+    let lease = cluster.run(&["lease", "show", "--json", cluster.read("lease").trim()]).ok().json();
     assert_eq!(lease["keys"][0], "tied");
-    ask(cluster.http(1), "PUT", "/v1/kv/once", &[("idempotency-key", "released-1")], b"first")
-        .is(201);
-    assert_eq!(cluster.run(&["scan", "--json"]).ok().text(), stored("scan.jsonl"));
+    ask(
+        cluster.http(cluster.leader()),
+        "PUT",
+        "/v1/kv/once",
+        &[("idempotency-key", "released-1")],
+        b"first",
+    )
+    .is(201);
+    assert_eq!(cluster.run(&["scan", "--json"]).ok().text(), cluster.read("scan.jsonl"));
 }
 
 #[test]
@@ -132,7 +138,7 @@ fn nodes_open_complete_data_of_each_archived_release() {
     for archive in ARCHIVES {
         let mut cluster = with_archive(archive, 3);
         for id in 1..=3 {
-            copy(&cluster.dir().join(format!("n{id}")), &cluster.data(id));
+            copy_dir(&cluster.dir().join(format!("n{id}")), &cluster.data(id));
             cluster.restart(id);
         }
         assert_matches_archive(&cluster);
@@ -143,11 +149,27 @@ fn nodes_open_complete_data_of_each_archived_release() {
     }
 }
 
+/// A node ignores a baseline that it cannot read, so a successful start does not show that it was compared.
+#[test]
+fn program_passes_the_baseline_of_each_release() {
+    for (number, archive) in ARCHIVES.into_iter().enumerate() {
+        let cluster = with_archive(archive, 1);
+        for data in ["n1", "n2", "n3"] {
+            let trial = cluster.run(&["inspect", "--data", data, "--try-restore"]).ok();
+            // Releases have baselines since 0.1.5.
+            match number {
+                0 | 1 => assert!(trial.stderr.contains("has no baseline"), "{trial:?}"),
+                _ => assert_eq!(trial.stderr, ""),
+            }
+        }
+    }
+}
+
 #[test]
 fn backup_of_each_archived_release_is_restored_completely() {
     for archive in ARCHIVES {
         let mut cluster = with_archive(archive, 1);
-        let from = cluster.dir().join("backup").display().to_string();
+        let from = cluster.path("backup");
         let to = cluster.data(1).display().to_string();
         run(&["restore", "--from", &from, "--data", &to, "--members", &cluster.members]).ok();
         cluster.restart(1);

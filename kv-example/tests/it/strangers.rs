@@ -1,14 +1,9 @@
 //! Tests of clients whose `--cluster` list has an address at which an unexpected node listens.
 
 use serde_json::Value;
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
-use crate::process::{Cluster, run};
-
-fn addresses(cluster: &Cluster) -> Vec<String> {
-    let parts = cluster.members.split(',');
-    parts.map(|part| part.split_once('=').unwrap().1.to_owned()).collect()
-}
+use crate::process::{run, start_cluster};
 
 fn status(list: &str) -> Vec<Value> {
     serde_json::from_slice(&run(&["status", "--json", "--cluster", list]).ok().stdout).unwrap()
@@ -20,15 +15,15 @@ fn warns(row: &Value, text: &str) -> bool {
 
 #[test]
 fn commands_keep_two_clusters_apart() {
-    let ours = Cluster::start(3, &[]);
-    let other = Cluster::start(1, &[]);
+    let ours = start_cluster(3, &[]);
+    let other = start_cluster(1, &[]);
     ours.run(&["put", "k", "ours"]).ok();
     other.run(&["put", "k", "other"]).ok();
     let [id, other_id] = [&ours, &other].map(|of| of.status()[0]["cluster"].clone());
     let id = id.as_str().unwrap();
     let other_id = other_id.as_str().unwrap();
-    let own = addresses(&ours);
-    let foreign = addresses(&other).remove(0);
+    let own = [1, 2, 3].map(|id| ours.address(id));
+    let foreign = other.address(1);
 
     let list = format!("1={foreign},2={},3={}", own[1], own[2]);
     let get = |list: &str, more: &[&str]| run(&[&["get", "k", "--cluster", list], more].concat());
@@ -67,7 +62,7 @@ fn commands_keep_two_clusters_apart() {
 
 #[test]
 fn status_warns_of_two_clusters_with_one_id() {
-    let mut first = Cluster::start(3, &[]);
+    let mut first = start_cluster(3, &[]);
     first.run(&["put", "k", "first"]).ok();
     first.run(&["remove", "--id", "1"]).ok();
     let address = first.join(4, "--join");
@@ -84,8 +79,8 @@ fn status_warns_of_two_clusters_with_one_id() {
     let two = first.members.rsplit_once(',').unwrap().0.to_owned();
     run(&["put", "k", "second", "--cluster", &two]).ok();
     let list = format!("{two},4={address}");
-    eventually("the warning", || {
+    wait_until("the warning", || {
         let rows = status(&list);
-        warns(&rows[0], "know no incarnation of each other").then_some(())
+        warns(&rows[0], "know no incarnation of each other")
     });
 }

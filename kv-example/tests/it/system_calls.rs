@@ -12,9 +12,9 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Command;
 
-use test_support::{Ran, eventually};
+use test_support::{Ran, wait_until};
 
-use crate::process::Cluster;
+use crate::process::start_cluster;
 
 const NODES: usize = 3;
 const QUORUM: usize = NODES / 2 + 1;
@@ -63,16 +63,16 @@ fn nodes_send_promises_only_after_their_sync() {
 /// The test above runs this test under `strace`. This test also runs on its own.
 #[test]
 fn series_of_puts_succeeds() {
-    let cluster = Cluster::start(NODES, &[]);
+    let cluster = start_cluster(NODES, &[]);
     for put in 1..=PUTS {
         let value = value(put);
         let before = (put - 1).to_string();
         // A put may fail during an election, so it is repeated. The expected version ensures that
         // the value is written only once.
-        eventually("a value is written", || {
+        wait_until("a value is written", || {
             let put = cluster.run(&["put", "key", &value, "--version", &before]);
             let is_written = || cluster.run(&["get", "key"]).text() == format!("{value}\n");
-            (put.code == Some(0) || is_written()).then_some(())
+            put.code == Some(0) || is_written()
         });
     }
 }

@@ -1,8 +1,8 @@
-//! A node whose allocated memory can be measured.
+//! A node whose allocated memory can be measured. It is no `TestCluster`, because the log and the snapshots
+//! must be in files, where they are not counted.
 
 use std::ops::Div;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::executor::block_on;
@@ -18,7 +18,7 @@ use raft_rsm::transport::Connector;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, Runtime};
 use tempfile::TempDir;
-use test_support::{eventually, short_or_long};
+use test_support::{TIME_LIMIT, short_or_long, wait_until};
 
 #[global_allocator]
 static ALLOCATED: PeakAlloc = PeakAlloc;
@@ -33,6 +33,7 @@ pub(crate) fn scaled<T: Div<Output = T> + From<u8>>(full: T) -> T {
 
 pub(crate) fn options() -> Options {
     let mut options = Options::new(ONE);
+    options.request_timeout = TIME_LIMIT;
     options.snapshot_log_bytes = scaled(SNAPSHOT_LOG_BYTES);
     let limits = &mut options.core.limits;
     limits.tail_bytes_max = scaled(limits.tail_bytes_max);
@@ -80,7 +81,8 @@ impl Harness {
 
     pub(crate) fn client(&self) -> Client<Store> {
         let mut options = ClientOptions::default();
-        options.call_timeout = Duration::from_secs(10);
+        options.call_timeout = TIME_LIMIT;
+        options.deadline = TIME_LIMIT;
         Client::new(Arc::clone(&self.connector), Arc::clone(&self.runtime), options)
     }
 
@@ -89,8 +91,8 @@ impl Harness {
     pub(crate) fn compact(&self) {
         const LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
         block_on(self.raft.snapshot()).unwrap();
-        eventually("the log is compacted", || {
-            (self.raft.status().log_bytes <= scaled(LOG_BYTES_MAX)).then_some(())
+        wait_until("the log is compacted", || {
+            self.raft.status().log_bytes <= scaled(LOG_BYTES_MAX)
         });
     }
 }

@@ -64,7 +64,7 @@ fn run_starts_scripts_as_a_shell_does() {
         let write = ["-c", r#"printf %s "$1" > "$0""#, &script, text];
         assert!(std::process::Command::new("sh").args(write).status().unwrap().success());
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).unwrap();
-        run(&["run", "--cluster", &nodes.cluster, "--name", "l", "--", &script, "a b"])
+        run(&["run", "--cluster", &nodes.store.members, "--name", "l", "--", &script, "a b"])
     };
     assert_eq!(start("plain", "echo \"$LOCK_NAME $1\"\n").ok().stdout, b"l a b\n");
     start("windows", "#!/bin/sh\r\ntrue\r\n").fails(127, &["#!", "Windows line end"]);
@@ -74,12 +74,13 @@ fn run_starts_scripts_as_a_shell_does() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_exits_127_or_126_if_command_cannot_start() {
     let nodes = Nodes::start();
-    let start =
-        |command: &str| run(&["run", "--cluster", &nodes.cluster, "--name", "l", "--", command]);
+    let start = |command: &str| {
+        run(&["run", "--cluster", &nodes.store.members, "--name", "l", "--", command])
+    };
     start("/no/such/command").fails(127, &["/no/such/command"]);
     start("/").fails(126, &["cannot start"]);
-    // The lock is free again after a command could not start.
-    assert_eq!(nodes.run(&["--wait", "5s"], "exit 0").code, Some(0));
+    // The lock is free again after a command could not start, before its lease would end.
+    assert_eq!(nodes.run(&["--wait", "30s"], "exit 0").code, Some(0));
 }
 
 #[test]

@@ -3,13 +3,13 @@
 use std::process::Command;
 #[cfg(unix)]
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use test_support::{Process, Ran, eventually, is_ignored, signal};
+use test_support::{Process, Ran, TIME_LIMIT, eventually, is_ignored, signal, wait_until};
 
 #[cfg(unix)]
 use crate::process::terminal;
-use crate::process::{Nodes, run};
+use crate::process::{Nodes, PROGRAM, SHORT_TTL, run};
 
 #[test]
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
@@ -54,8 +54,7 @@ fn run_never_runs_two_commands_at_once() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn append_uses_token_of_environment_and_refuses_old_one() {
     let nodes = Nodes::start();
-    let program = env!("CARGO_BIN_EXE_lock-example");
-    let ran = nodes.run(&[], &format!("'{program}' append log 'my turn' && echo $LOCK_TOKEN"));
+    let ran = nodes.run(&[], &format!("'{PROGRAM}' append log 'my turn' && echo $LOCK_TOKEN"));
     assert_eq!(ran.code, Some(0), "{ran:?}");
     let token: u64 = ran.text().trim().parse().unwrap();
     assert_eq!(nodes.read("log"), format!("{token}\tmy turn\n"));
@@ -75,7 +74,7 @@ fn with_answer(mut run: impl FnMut() -> Ran) -> Ran {
 #[test]
 fn run_exits_124_when_wait_is_over() {
     let nodes = Nodes::start();
-    let _holder = nodes.hold("10s");
+    let _holder = nodes.hold("1m");
     let ran = with_answer(|| nodes.run(&["--wait", "300ms"], "touch started"));
     ran.fails(124, &["\"l\"", "--wait"]);
     assert!(!nodes.path("started").exists());
@@ -87,7 +86,7 @@ fn run_with_short_wait_takes_only_a_free_lock() {
     let nodes = Nodes::start();
     let short = ["--wait", "1ms"];
     // An attempt without an answer may leave its entry in the queue, which the next attempt then sees.
-    eventually("the free lock", || (nodes.run(&short, "exit 7").code == Some(7)).then_some(()));
+    wait_until("the free lock", || nodes.run(&short, "exit 7").code == Some(7));
     let _holder = nodes.hold("1m");
     assert_eq!(with_answer(|| nodes.run(&short, "exit 7")).code, Some(124));
 }
@@ -104,8 +103,8 @@ fn long_timeout_does_not_prolong_the_wait() {
 fn error_shows_name_of_lock_as_typed() {
     let nodes = Nodes::start();
     let name = r"jobs\ताला-कुंजी";
-    let hold = ["run", "--cluster", &nodes.cluster, "--name", name];
-    let inner = ["--", env!("CARGO_BIN_EXE_lock-example")];
+    let hold = ["run", "--cluster", &nodes.store.members, "--name", name];
+    let inner = ["--", PROGRAM];
     let nested = [&hold[..], &inner, &hold, &["--wait", "300ms", "--", "true"]].concat();
     with_answer(|| run(&nested)).fails(124, &[&format!("lock \"{name}\"")]);
 }
@@ -114,7 +113,7 @@ fn error_shows_name_of_lock_as_typed() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn lock_of_killed_holder_passes_on() {
     let nodes = Nodes::start();
-    let mut holder = nodes.hold("1s");
+    let mut holder = nodes.hold(SHORT_TTL);
     assert_eq!(holder.write("a line"), "written");
     holder.process.signal("KILL");
     let ran = nodes.run(&[], "echo $LOCK_TOKEN");
@@ -127,7 +126,7 @@ fn lock_of_killed_holder_passes_on() {
 fn run_without_wait_takes_only_a_free_lock() {
     let nodes = Nodes::start();
     assert_eq!(nodes.run(&["--wait", "0s"], "exit 7").code, Some(7));
-    let _holder = nodes.hold("10s");
+    let _holder = nodes.hold("1m");
     nodes.run(&["--wait", "0s"], "touch started").fails(124, &["\"l\"", "--wait"]);
     assert!(!nodes.path("started").exists());
 }
@@ -138,11 +137,10 @@ fn run_without_wait_takes_only_a_free_lock() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn fence_refuses_stopped_holder_after_lease_expired() {
     let nodes = Nodes::start();
-    let mut holder = nodes.hold("1s");
+    let mut holder = nodes.hold(SHORT_TTL);
     assert_eq!(holder.write("the first"), "written");
     holder.process.signal("STOP");
-    let program = env!("CARGO_BIN_EXE_lock-example");
-    let ran = nodes.run(&[], &format!("'{program}' append fenced 'the second'"));
+    let ran = nodes.run(&[], &format!("'{PROGRAM}' append fenced 'the second'"));
     assert_eq!(ran.code, Some(0), "{ran:?}");
     holder.process.signal("CONT");
     let answer = holder.write("too late");
@@ -165,7 +163,7 @@ fn command_is_terminated_then_killed_on_lost_lease() {
     for (trap, grace) in [("echo told >> told; exit 0", "1h"), ("", "100ms")] {
         let nodes = Nodes::start();
         let script = format!("trap '{trap}' TERM; echo > started; while :; do sleep 0.05; done");
-        let running = nodes.begin(&["--ttl", "1s", "--grace", grace], &script);
+        let running = nodes.begin(&["--ttl", SHORT_TTL, "--grace", grace], &script);
         nodes.wait_for("started");
         lose_the_lease(&nodes, &running);
         let ran = running.end();
@@ -182,7 +180,7 @@ fn command_is_terminated_then_killed_on_lost_lease() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_exits_123_and_names_its_deleted_key() {
     let nodes = Nodes::start();
-    let running = nodes.begin(&["--ttl", "3s"], "touch started; exec sleep 600");
+    let running = nodes.begin(&["--ttl", "10s"], "touch started; exec sleep 600");
     nodes.wait_for("started");
     let key = nodes.with_clerk(async |clerk| {
         let (key, _) = clerk.scan("lock/l/", None, 1).await.unwrap().entries.remove(0);
@@ -197,7 +195,7 @@ fn run_exits_123_and_names_its_deleted_key() {
 fn run_exits_123_if_lease_expired_before_command_end() {
     let nodes = Nodes::start();
     let script = "touch started; while [ ! -e go ]; do sleep 0.05; done; touch done";
-    let running = nodes.begin(&["--ttl", "1s"], script);
+    let running = nodes.begin(&["--ttl", SHORT_TTL], script);
     nodes.wait_for("started");
     running.signal("STOP");
     assert_eq!(nodes.run(&[], "exit 0").code, Some(0));
@@ -214,15 +212,15 @@ fn run_exits_123_if_lease_expired_before_command_end() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn child_processes_are_killed_on_lost_lease() {
-    // A child process that is not killed prints "survived" after ten seconds.
-    let count = "i=0; while [ $i -lt 200 ]; do i=$((i + 1)); sleep 0.05; done; echo survived";
+    // A child process that is not killed prints "survived" after two minutes.
+    let count = "i=0; while [ $i -lt 2400 ]; do i=$((i + 1)); sleep 0.05; done; echo survived";
     let script = format!("(trap '' TERM; echo > started; {count}) & wait");
     // With `set -m`, the child process has a process group of its own.
     let grouped = format!("set -m; {script}");
     let (stdin, _end) = terminal();
     for (stdin, script) in [(Stdio::null(), &script), (Stdio::null(), &grouped), (stdin, &script)] {
         let nodes = Nodes::start();
-        let running = nodes.begin_at(stdin, &["--ttl", "1s", "--grace", "500ms"], script);
+        let running = nodes.begin_at(stdin, &["--ttl", SHORT_TTL, "--grace", "500ms"], script);
         nodes.wait_for("started");
         lose_the_lease(&nodes, &running);
         let ran = running.end();
@@ -239,11 +237,11 @@ const SLOW: &str = "echo $$ > shell; (trap 'until [ -e go ]; do sleep 0.05; done
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn child_processes_get_grace_time_on_lost_lease() {
     let nodes = Nodes::start();
-    let running = nodes.begin(&["--ttl", "1s", "--grace", "1h"], SLOW);
+    let running = nodes.begin(&["--ttl", SHORT_TTL, "--grace", "1h"], SLOW);
     nodes.wait_for("started");
     lose_the_lease(&nodes, &running);
     let shell: u32 = nodes.read("shell").trim().parse().unwrap();
-    eventually("the shell ends", || (!signal("0", shell)).then_some(()));
+    wait_until("the shell ends", || !signal("0", shell));
     nodes.touch("go");
     assert_eq!(running.end().code, Some(123));
     assert!(nodes.path("done").exists());
@@ -257,9 +255,9 @@ fn lock_is_kept_until_signalled_processes_end() {
     nodes.wait_for("started");
     running.signal("TERM");
     let shell: u32 = nodes.read("shell").trim().parse().unwrap();
-    eventually("the shell ends", || (!signal("0", shell)).then_some(()));
+    wait_until("the shell ends", || !signal("0", shell));
     let next = nodes.begin(&[], "[ -e done ]");
-    eventually("the next one waits", || (nodes.in_line() == 2).then_some(()));
+    wait_until("the next one waits", || nodes.in_line() == 2);
     nodes.touch("go");
     assert_eq!(running.end().code, Some(128 + 15));
     assert_eq!(next.end().code, Some(0));
@@ -311,7 +309,9 @@ fn run_does_not_repeat_signals_of_terminal() {
         nodes.wait_for("started");
         // The signal goes to `run` alone, so the command receives it only if `run` passes it on.
         running.signal(name);
-        nodes.touch("go");
+        if name != "TERM" {
+            nodes.touch("go");
+        }
         assert_eq!(running.end().code, Some(code), "{name}");
     }
 }
@@ -343,7 +343,7 @@ fn user_signals_reach_only_the_command_itself() {
     nodes.wait_for("started");
     for (signal, heard) in [("USR1", "1\n"), ("USR2", "1\n2\n")] {
         running.signal(signal);
-        eventually(signal, || (nodes.read("heard") == heard).then_some(()));
+        wait_until(signal, || nodes.read("heard") == heard);
     }
     nodes.touch("go");
     assert_eq!(running.end().code, Some(7));
@@ -375,7 +375,7 @@ fn first_process_of_container_reaps_and_ends_with_command() {
 #[test]
 fn exit_code_is_kept_if_output_is_closed() {
     let nodes = Nodes::start();
-    let run = ["run", "--cluster", &nodes.cluster, "--name", "l", "--"];
+    let run = ["run", "--cluster", &nodes.store.members, "--name", "l", "--"];
     let missing: Vec<_> = run.into_iter().chain(["/no/such/command"]).collect();
     let cases = [
         (&missing[..], 127),
@@ -387,7 +387,7 @@ fn exit_code_is_kept_if_output_is_closed() {
     for (args, code) in cases {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let mut program = Command::new(env!("CARGO_BIN_EXE_lock-example"));
+        let mut program = Command::new(PROGRAM);
         program.args(args).stdout(writer.try_clone().unwrap()).stderr(writer);
         assert_eq!(program.status().unwrap().code(), Some(code), "{args:?}");
     }
@@ -396,33 +396,33 @@ fn exit_code_is_kept_if_output_is_closed() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_ends_soon_when_store_is_gone() {
-    let nodes = Nodes::start();
+    let mut nodes = Nodes::start();
     let running = nodes.begin(&["--ttl", "60s"], WAITS);
     nodes.wait_for("started");
-    nodes.stop();
+    nodes.store.kill(1);
     let since = Instant::now();
     nodes.touch("go");
     let ran = running.end();
     assert_eq!(ran.code, Some(5), "{ran:?}");
     assert!(ran.stderr.starts_with("warning: the next holder may have to wait for 60s"), "{ran:?}");
-    // A request to the stopped store would end only after 30 s, so `run` must not wait for it.
-    assert!(since.elapsed() < Duration::from_secs(15), "{:?}", since.elapsed());
+    // A request to the stopped store would end only after 120 s, so `run` must not wait for it.
+    assert!(since.elapsed() < TIME_LIMIT / 4, "{:?}", since.elapsed());
 }
 
 #[test]
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_leaves_queue_on_sigterm() {
     let nodes = Nodes::start();
-    let holder = nodes.hold("3s");
+    let holder = nodes.hold("1m");
     // The lease lasts an hour. So the next client gets the lock in time only if this client leaves
     // the queue.
     let waiting = nodes.begin(&["--ttl", "1h"], "touch started");
-    eventually("the client waits", || (nodes.in_line() == 2).then_some(()));
-    let behind = nodes.begin(&["--wait", "20s"], "exit 0");
-    eventually("the next one waits", || (nodes.in_line() == 3).then_some(()));
+    wait_until("the client waits", || nodes.in_line() == 2);
+    let behind = nodes.begin(&[], "exit 0");
+    wait_until("the next one waits", || nodes.in_line() == 3);
     waiting.signal("TERM");
     assert_eq!(waiting.end().code, Some(128 + 15));
-    drop(holder);
+    holder.process.end().ok();
     assert_eq!(behind.end().code, Some(0));
     assert!(!nodes.path("started").exists());
 }

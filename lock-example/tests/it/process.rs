@@ -1,5 +1,4 @@
-//! Runs the program as a process, for the tests. The nodes of the store run in the test's own
-//! process.
+//! Runs the program and a node of the store as processes, for the tests.
 
 #[cfg(unix)]
 use std::os::fd::OwnedFd;
@@ -11,17 +10,16 @@ use std::sync::Arc;
 
 use kv_example::clerk::Clerk;
 use kv_example::connect::{connect, within};
-use kv_example::node;
-use kv_example::store::Store;
 use lock_example::fenced::FencedLock;
-use raft_rsm::raft_core::NodeId;
 use raft_rsm::runtime::TokioRuntime;
-use raft_rsm::{Begin, Cluster, Raft};
-use test_support::{Process, Ran, TIME_LIMIT, eventually, free_members};
+use test_support::{Process, ProcessCluster, Ran, TIME_LIMIT, act_as_main, wait_until};
 
-/// The maximum number of attempts to start a node. Another process may take a port that was free a
-/// moment ago.
-const STARTS_MAX: usize = 5;
+/// Defaults that a slow machine does not reach. A lease that was not released ends before a wait does.
+pub(crate) const DEFAULTS: [(&str, &str); 3] =
+    [("RAFT_RUN_TTL", "60s"), ("RAFT_RUN_WAIT", "120s"), ("RAFT_HOLD_WAIT", "120s")];
+
+/// The lease time in a test that waits for the end of a lease.
+pub(crate) const SHORT_TTL: &str = "2s";
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_lock-example");
 
@@ -32,7 +30,7 @@ pub(crate) fn run(args: &[&str]) -> Ran {
 
 fn command(program: &str) -> Command {
     let mut command = Command::new(program);
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.envs(DEFAULTS).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     // Use a separate process group. Otherwise, if the tests run at a terminal, `run` would mistake
     // the signals of a test for keys such as Ctrl-C.
     #[cfg(unix)]
@@ -55,46 +53,48 @@ pub(crate) fn terminal() -> (Stdio, OwnedFd) {
     (stdin.into(), end)
 }
 
+/// The node is this test program, started again with only this test. So the store keeps running while the
+/// process of the tests stands still.
+#[test]
+#[ignore = "other tests run it as a process"]
+fn node_main() {
+    act_as_main("kv-example", |line| kv_example::cli::block_on(kv_example::cli::run(line)));
+}
+
 /// A store of one node, and a directory for the files of a test.
 pub(crate) struct Nodes {
-    pub(crate) cluster: String,
-    dir: tempfile::TempDir,
-    raft: Raft<Store>,
-    runtime: tokio::runtime::Runtime,
+    pub(crate) store: ProcessCluster,
 }
 
 impl Nodes {
+    /// Starts the store, and waits until it answers.
     pub(crate) fn start() -> Nodes {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        for start in 0..STARTS_MAX {
-            let dir = tempfile::tempdir().unwrap();
-            let cluster = free_members(1);
-            let members: Cluster = cluster.parse().unwrap();
-            let data = dir.path().join(format!("node{start}"));
-            let mut options = node::Options::new(NodeId(1), members, data);
-            options.begin = Begin::Anew;
-            let store = Store::new(options.limits);
-            let started = runtime.block_on(node::start(&options, store));
-            if let Ok(raft) = started {
-                return Nodes { cluster, dir, raft, runtime };
-            }
-        }
-        panic!("no node could be started in {STARTS_MAX} tries");
+        let nodes = Nodes::spawn(ProcessCluster::new(1), "");
+        nodes.in_line();
+        nodes
+    }
+
+    /// Starts the node with these options, and does not wait for it.
+    pub(crate) fn spawn(mut store: ProcessCluster, options: &str) -> Nodes {
+        let line = format!("node --init --id 1 --data node1 {options}");
+        let mut node = store.own_program("process::node_main", &line);
+        store.spawn(1, &mut node);
+        Nodes { store }
     }
 
     /// Returns the path of a file in the directory of the test.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.store.dir().join(name)
     }
 
     pub(crate) fn read(&self, name: &str) -> String {
-        std::fs::read_to_string(self.path(name)).unwrap_or_default()
+        self.store.read(name)
     }
 
     /// Waits until the file exists.
     #[track_caller]
     pub(crate) fn wait_for(&self, name: &str) {
-        eventually(name, || self.path(name).exists().then_some(()));
+        wait_until(name, || self.path(name).exists());
     }
 
     /// Creates a file that a script waits for.
@@ -131,8 +131,8 @@ impl Nodes {
     }
 
     fn begin_as(&self, mut program: Command, options: &[&str], script: &str) -> Process {
-        program.args(["run", "--cluster", &self.cluster, "--name", "l"]).args(options);
-        program.args(["--", "sh", "-c", script]).current_dir(self.dir.path());
+        program.args(["run", "--cluster", &self.store.members, "--name", "l"]).args(options);
+        program.args(["--", "sh", "-c", script]).current_dir(self.store.dir());
         Process::spawn(&mut program)
     }
 
@@ -142,8 +142,8 @@ impl Nodes {
 
     /// Calls a function with a client of the store.
     pub(crate) fn with_clerk<T>(&self, work: impl AsyncFnOnce(Clerk) -> T) -> T {
-        self.runtime.block_on(async {
-            let client = connect(&self.cluster.parse().unwrap(), within(TIME_LIMIT)).unwrap();
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let client = connect(&self.store.members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
             work(Clerk::new(client)).await
         })
     }
@@ -156,25 +156,23 @@ impl Nodes {
         })
     }
 
-    /// Stops the node. The store does not answer from then on.
-    pub(crate) fn stop(&self) {
-        self.runtime.block_on(self.raft.shutdown());
-    }
-
     /// Starts a process that holds the lock with this lease time.
     pub(crate) fn hold(&self, ttl: &str) -> Holder {
-        let mut command = Command::new(PROGRAM);
-        command.args(["hold", "--cluster", &self.cluster, "--name", "l", "--ttl", ttl, "--file"]);
-        command.arg(self.path("fenced")).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut command = command(PROGRAM);
+        command.args([
+            "hold",
+            "--cluster",
+            &self.store.members,
+            "--name",
+            "l",
+            "--ttl",
+            ttl,
+            "--file",
+        ]);
+        command.arg(self.path("fenced")).stdin(Stdio::piped());
         let process = Process::spawn(&mut command);
         let token = process.line(0).strip_prefix("held ").expect("the lock").parse().unwrap();
         Holder { process, answers: 0, token }
-    }
-}
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        self.stop();
     }
 }
 

@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 
 use pty_process::blocking::{Command, Pty, open};
-use test_support::{eventually, is_ignored};
+use test_support::{is_ignored, wait_until};
 
-use crate::process::{Nodes, PROGRAM};
+use crate::process::{DEFAULTS, Nodes, PROGRAM, SHORT_TTL};
 
 /// The keys that interrupt and suspend the command in the foreground.
 const CTRL_C: &str = "\x03";
@@ -23,7 +23,7 @@ impl Terminal {
     fn open(nodes: &Nodes) -> Terminal {
         let (pty, terminal) = open().expect("a terminal");
         let shell = Command::new("sh").arg("-i").current_dir(nodes.path(""));
-        let shell = shell.env_remove("ENV").spawn(terminal).expect("a shell");
+        let shell = shell.envs(DEFAULTS).env_remove("ENV").spawn(terminal).expect("a shell");
         let keyboard = Arc::new(pty);
         let screen = Arc::new(Mutex::new(String::new()));
         let output = Arc::clone(&keyboard);
@@ -55,7 +55,7 @@ impl Terminal {
     /// this script.
     fn enter_run(&self, nodes: &Nodes, options: &str, line: &str, script: &str) {
         std::fs::write(nodes.path("script"), script).unwrap();
-        let cluster = &nodes.cluster;
+        let cluster = &nodes.store.members;
         let run = format!("'{PROGRAM}' run --cluster {cluster} --name l {options} -- sh script");
         self.enter(&line.replace("{run}", &run));
     }
@@ -78,7 +78,7 @@ fn command_can_ask_at_terminal_despite_redirection() {
         terminal.enter_run(&nodes, "", line, asks);
         nodes.wait_for("started");
         terminal.enter("yes");
-        eventually(line, || (nodes.read("heard") == "yes\n").then_some(()));
+        wait_until(line, || nodes.read("heard") == "yes\n");
     }
 }
 
@@ -97,11 +97,11 @@ fn keys_reach_command_once_at_terminal() {
     nodes.wait_for("started");
     for keys in ["x\n", "x\nx\n"] {
         terminal.press(CTRL_C);
-        eventually("the key", || (nodes.read("keys") == keys).then_some(()));
+        wait_until("the key", || nodes.read("keys") == keys);
     }
     nodes.touch("go");
     terminal.press(CTRL_C);
-    eventually("the exit code", || (nodes.read("code") == "7\n").then_some(()));
+    wait_until("the exit code", || nodes.read("code") == "7\n");
     assert_eq!(nodes.read("keys"), "x\nx\nx\n");
 }
 
@@ -117,7 +117,7 @@ fn ctrl_c_reaches_command_in_its_own_process_group() {
     terminal.enter_run(&nodes, "", "{run}", waits);
     nodes.wait_for("started");
     terminal.press(CTRL_C);
-    eventually("the lock is free", || (nodes.in_line() == 0).then_some(()));
+    wait_until("the lock is free", || nodes.in_line() == 0);
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn suspended_command_never_works_beside_next_holder() {
         let nodes = Nodes::start();
         let terminal = Terminal::open(&nodes);
         let works = "while :; do echo first >> work; sleep 0.001; done";
-        terminal.enter_run(&nodes, "--ttl 1s", line, works);
+        terminal.enter_run(&nodes, &format!("--ttl {SHORT_TTL}"), line, works);
         nodes.wait_for("work");
         terminal.press(CTRL_Z);
         let next = "echo next >> work; touch next; until [ -e go ]; do sleep 0.02; done";
@@ -187,7 +187,7 @@ fn lock_is_kept_after_ctrl_c_until_background_work_ends() {
     nodes.wait_for("started");
     terminal.press(CTRL_C);
     let next = nodes.begin(&[], "[ -e done ]");
-    eventually("the next one waits", || (nodes.in_line() == 2).then_some(()));
+    wait_until("the next one waits", || nodes.in_line() == 2);
     nodes.touch("go");
     assert_eq!(next.end().code, Some(0));
 }
@@ -199,7 +199,7 @@ fn no_color_disables_colors_unless_empty() {
         let terminal = Terminal::open(&nodes);
         terminal.enter(&format!("TERM=xterm NO_COLOR={value} '{PROGRAM}' --wrong"));
         let escape = "\x1b[";
-        eventually("the error", || terminal.screen().contains("Usage").then_some(()));
+        wait_until("the error", || terminal.screen().contains("Usage"));
         assert_eq!(terminal.screen().contains(escape), has_colors, "NO_COLOR={value:?}");
     }
 }

@@ -1,27 +1,22 @@
 //! Tests of `lock-example run` on a cluster with TLS.
 
-use kv_example::store::Store;
-use raft_rsm::transport::Tls;
-use raft_rsm::{Begin, NodeId, ServeOptions, block_on};
-use test_support::free_members;
+use raft_rsm::block_on;
+use test_support::{ProcessCluster, wait_until};
 
-use crate::process::run;
+use crate::process::{Nodes, run};
 
 #[test]
 #[cfg_attr(windows, ignore = "it needs the program echo")]
 fn lock_needs_a_certificate_that_may_write() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
-    let certs = ["kv-example", "certs", "--cluster", "1=127.0.0.1:1", "--out", &path("")];
+    let store = ProcessCluster::new(1);
+    let certs = ["kv-example", "certs", "--cluster", &store.members, "--out", &store.path("certs")];
     block_on(kv_example::cli::run(certs.map(Into::into)));
-    let list = free_members(1);
-    let cluster = list.parse().unwrap();
-    let node = ServeOptions::new(&cluster, NodeId(1), path("data"), Begin::Anew)
-        .tls(Tls::open(path("node1")).unwrap());
-    let node = block_on(node.serve(Store::new(Default::default()))).unwrap();
+    let nodes = Nodes::spawn(store, "--tls certs/node1");
+    let list = &nodes.store.members;
+    let path = |role: &str| nodes.store.path(&format!("certs/{role}"));
 
     let lock = |role| {
-        run(&["run", "--cluster", &list, "--name", "a", "--tls", &path(role), "--", "echo", "held"])
+        run(&["run", "--cluster", list, "--name", "a", "--tls", &path(role), "--", "echo", "held"])
     };
     assert_eq!(lock("write").text(), "held\n");
     let refused = lock("read");
@@ -31,8 +26,6 @@ fn lock_needs_a_certificate_that_may_write() {
     );
 
     // The wait ends before the client gives up. On a slow machine, it can end before the first refusal.
-    let plain =
-        || run(&["run", "--cluster", &list, "--name", "a", "--wait", "500ms", "--", "true"]);
-    assert!((0..60).any(|_| plain().stderr.contains("requires TLS")), "{:?}", plain());
-    block_on(node.shutdown());
+    let plain = || run(&["run", "--cluster", list, "--name", "a", "--wait", "500ms", "--", "true"]);
+    wait_until("the refusal", || plain().stderr.contains("requires TLS"));
 }

@@ -159,7 +159,7 @@ fn run(args: &[&str]) -> Ran {
 }
 
 fn start(program: &str, args: &[&str]) -> Process {
-    start_command(Command::new(program).args(args))
+    Process::start(&mut test_support::client_command(program, args))
 }
 
 fn start_command(command: &mut Command) -> Process {

@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::{Deref, DerefMut};
-use std::process::Command;
-use std::time::Duration;
 
 use serde_json::Value;
 use test_support::http::{Response, try_ask};
-use test_support::{eventually, free_address};
+use test_support::{TIME_LIMIT, eventually, free_address, wait_until};
 
 use crate::process::{Cluster, PROGRAM};
 
@@ -23,7 +21,7 @@ pub(super) struct Nodes {
 impl Nodes {
     /// Chooses the addresses of nodes 1 to `count`, and starts none of them.
     pub(super) fn new(count: usize) -> Nodes {
-        Nodes { cluster: Cluster::new(count, &[]), chosen_http: BTreeMap::new() }
+        Nodes { cluster: Cluster::new(PROGRAM, count, &[]), chosen_http: BTreeMap::new() }
     }
 
     /// Starts all nodes, and waits until they have written the key `k`.
@@ -35,17 +33,10 @@ impl Nodes {
         nodes
     }
 
-    pub(super) fn address(&self, id: usize) -> String {
-        self.members.split(',').nth(id - 1).unwrap().split_once('=').unwrap().1.to_owned()
-    }
-
     /// Starts a node, and does not wait for it.
     pub(super) fn start(&mut self, id: usize) {
-        self.cluster.test_dir().create_data(id);
         let http = self.chosen_http.entry(id).or_insert_with(free_address).clone();
-        let mut command = Command::new(PROGRAM);
-        command.args(self.cluster.command(id, false)).args(["--auto", "--http", http.as_str()]);
-        self.cluster.spawn(id, &mut command);
+        self.spawn_auto(id, &["--http", &http]);
     }
 
     /// Kills a node, as `kill -9` does. Asserts that the node was still running.
@@ -74,7 +65,7 @@ impl Nodes {
     }
 
     pub(super) fn get(&self, id: usize, path: &str) -> Option<Response> {
-        try_ask(&self.chosen_http[&id], "GET", path, &[], b"", Duration::from_secs(5)).ok()
+        try_ask(&self.chosen_http[&id], "GET", path, &[], b"", TIME_LIMIT).ok()
     }
 
     /// Waits until the node runs without data and says why it waits. Both its log and `/readyz`
@@ -95,9 +86,9 @@ impl Nodes {
     /// Waits until the node has reported that it has joined the cluster.
     #[track_caller]
     pub(super) fn wait_until_ready(&mut self, id: usize) {
-        eventually(&format!("node {id} is ready"), || {
+        wait_until(&format!("node {id} is ready"), || {
             self.assert_runs(id);
-            self.node(id).is_ready().then_some(())
+            self.node(id).is_ready()
         });
     }
 

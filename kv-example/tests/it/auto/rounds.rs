@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::thread::sleep;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use raft_sim::Random;
-use test_support::{TIME_LIMIT, eventually, short_or_long};
+use test_support::{TIME_LIMIT, short_or_long};
 
 use super::nodes::Nodes;
 use crate::load::Load;
@@ -132,15 +132,11 @@ impl Round<'_> {
         self.nodes.options = ["--snapshot-log-bytes", "20000"].map(str::to_owned).into();
         // The clients begin before the nodes. They check each write, and fail if one is lost.
         let load = Load::start(&self.nodes.members, 2);
-        let write_more = || {
-            let before = load.writes();
-            eventually("more writes succeed", || (load.writes() > before + 20).then_some(()));
-        };
         self.found();
-        write_more();
+        load.goes_on();
         for _ in 0..WIPES_PER_ROUND {
             self.wipe();
-            write_more();
+            load.goes_on();
         }
         let writes = load.end();
         // The version of a key counts its writes.
@@ -152,15 +148,11 @@ impl Round<'_> {
     }
 }
 
-/// `AUTO_ROUNDS` sets the number of rounds. `AUTO_SEED` repeats the random choices of a run, but
-/// not the timing of its processes.
+/// `AUTO_ROUNDS` sets the number of rounds. The seed fixes the random choices of a run, but not the timing of
+/// its processes.
 fn run_rounds(count: usize) {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let rounds = number("AUTO_ROUNDS").unwrap_or(short_or_long(1, 3));
-    let seed = number("AUTO_SEED").unwrap_or_else(now);
-    println!("{count} nodes, seed {seed}");
-    let mut random = Random::new(seed);
+    let rounds = std::env::var("AUTO_ROUNDS").map_or(short_or_long(1, 3), |it| it.parse().unwrap());
+    let mut random = Random::new(test_support::seed());
     let mut counts = Counts::default();
     for _ in 0..rounds {
         let nodes = Nodes::new(count);

@@ -7,7 +7,7 @@ use raft_rsm::transport::Tls;
 use test_support::{Ran, eventually};
 
 use super::Certs;
-use crate::process::{Cluster, run};
+use crate::process::{Cluster, PROGRAM, start_cluster};
 
 /// Shell functions that work in the current folder.
 const FUNCTIONS: &str = r#"
@@ -128,7 +128,7 @@ fn supported_keys_and_chains_in_any_order_work() {
         "rsa ca 2048; cp ca.key tls.key; leaf -sha512; list -md sha512",
     ] {
         let folder = folder(script);
-        let cluster = Cluster::start(1, &["--tls", &folder.path("")]);
+        let cluster = start_cluster(1, &["--tls", &folder.path("")]);
         folder.run(&cluster, "", &["scan"]).ok();
     }
 }
@@ -144,16 +144,14 @@ fn node_with_peers_stops_only_for_final_problem() {
         ("leaf -addext extendedKeyUsage=serverAuth", "needs serverAuth and clientAuth", true),
     ] {
         let folder = folder(script);
-        let data = folder.path("data");
         let tls = folder.path("");
-        let node = ["node", "--id", "1", "--init", "--data", &data, "--tls", &tls, "--cluster"];
         if is_final {
-            run(&[&node[..], &["1=127.0.0.1:0,2=127.0.0.1:1"]].concat())
-                .fails(2, &["tls.crt", problem]);
+            let pair = Cluster::new(PROGRAM, 2, &["--init", "--tls", &tls]);
+            pair.refused_start(1, &[]).fails(2, &["tls.crt", problem]);
         }
         // Clients may trust another authority, and a single node dials no other node.
-        let mut single = Cluster::start(1, &["--tls", &tls]);
-        eventually(problem, || single.node(1).logged().find(problem));
+        let mut single = start_cluster(1, &["--tls", &tls]);
+        single.node(1).logs(&[problem]);
     }
 }
 
@@ -164,7 +162,7 @@ fn running_node_explains_unsupported_signatures() {
         return;
     }
     let folder = folder("leaf; mkdir client; cp ca.crt tls.* client");
-    let mut cluster = Cluster::start(1, &["--tls", &folder.path(""), "--http", "127.0.0.1:0"]);
+    let mut cluster = start_cluster(1, &["--tls", &folder.path(""), "--http", "127.0.0.1:0"]);
     change(&folder, "list -md sha512");
     eventually("the metric", || {
         let metrics = folder.ask(cluster.http(1), "client", "GET", "/metrics").is(200);
@@ -175,12 +173,9 @@ fn running_node_explains_unsupported_signatures() {
 
     // This client is another program, so it does not check its own certificate.
     change(&folder, "cp ca.key client; cd client; leaf -sha1");
-    let address = cluster.members.trim_start_matches("1=").to_owned();
+    let address = cluster.address(1).to_owned();
     for (port, line) in [(cluster.http(1).to_owned(), "HTTP access"), (address, "unsupported")] {
         let _connection = folder.send(&port, "client", "GET", "/");
-        eventually(line, || {
-            let logged = cluster.node(1).logged();
-            logged.lines().position(|text| text.contains(line) && text.contains("ECDSA and SHA-1"))
-        });
+        cluster.node(1).logs(&[line, "ECDSA and SHA-1"]);
     }
 }

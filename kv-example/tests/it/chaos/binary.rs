@@ -1,7 +1,5 @@
 //! Clients that use the binary protocol: the command `bench`, and clerks in sessions.
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,35 +9,20 @@ use kv_example::store::{Transaction, Write};
 use test_support::{Process, TIME_LIMIT};
 
 use super::{Chaos, KEYS, ONCE, READERS_AND_WRITERS, seconds};
-use crate::process::PROGRAM;
 
 /// Runs `bench` for the duration of the test, and returns its report.
-pub(super) fn bench(chaos: &Chaos, history: &Path) -> serde_json::Value {
-    let members = chaos.cluster().members.clone();
-    let clients = READERS_AND_WRITERS.to_string();
-    let keys = KEYS.to_string();
-    let seconds = seconds().as_secs_f64().to_string();
-    let mut command = Command::new(PROGRAM);
+pub(super) fn bench(chaos: &Chaos, history: &str) -> serde_json::Value {
+    let mut command = chaos.cluster().command(&["bench", "--history", history, "--json"]);
+    command.args(["--clients", &READERS_AND_WRITERS.to_string(), "--keys", &KEYS.to_string()]);
     command.args([
-        "bench",
-        "--cluster",
-        &members,
-        "--clients",
-        &clients,
-        "--keys",
-        &keys,
         "--values",
         "64",
         "--reads",
         "50",
         "--seconds",
-        &seconds,
-        "--history",
-        history.to_str().unwrap(),
-        "--json",
+        &seconds().as_secs().to_string(),
     ]);
-    let ran = Process::start(&mut command).end_after(super::seconds());
-    ran.ok().json()
+    Process::start(&mut command).end_after(seconds()).ok().json()
 }
 
 /// Writes new keys, each in a transaction without conditions. Returns the keys whose writes were

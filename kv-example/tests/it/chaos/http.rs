@@ -51,7 +51,7 @@ impl Nodes {
 
 impl Chaos {
     fn http(&self, id: usize) -> Option<String> {
-        self.cluster().http_if_it_runs(id)
+        self.cluster().http_if_it_runs(id).map(str::to_owned)
     }
 }
 
@@ -62,8 +62,10 @@ static VERSIONS: [AtomicU64; KEYS as usize] = [const { AtomicU64::new(0) }; KEYS
 /// client has seen. A failed request is not repeated.
 pub(super) fn read_and_write(chaos: &Chaos, number: u64, told: &Mutex<Told>) {
     let mut nodes = Nodes { next: usize::try_from(number).unwrap() };
+    let mut is_answered = false;
     for operation in number * 7.. {
-        if !chaos.goes_on() {
+        // On a busy machine, the time may be over before the first answer.
+        if !chaos.goes_on() && (is_answered || chaos.begin.elapsed() > TIME_LIMIT) {
             return;
         }
         let place = usize::try_from(operation * 5 % u64::from(KEYS)).unwrap();
@@ -99,8 +101,9 @@ pub(super) fn read_and_write(chaos: &Chaos, number: u64, told: &Mutex<Told>) {
             Ended::Answered(_) | Ended::Maybe | Ended::Failed => 0,
         };
         VERSIONS[place].fetch_max(version, Ordering::SeqCst);
-        if !matches!(ended, Ended::Answered(_)) {
-            nodes.go_on(answer.as_ref().ok());
+        match ended {
+            Ended::Answered(_) => is_answered = true,
+            Ended::Maybe | Ended::Failed => nodes.go_on(answer.as_ref().ok()),
         }
         told.lock().unwrap().end(id, ended, now());
     }

@@ -7,7 +7,7 @@ use test_support::http::put;
 use test_support::{Browser, free_address};
 
 use super::{cluster, leader};
-use crate::process::Cluster;
+use crate::process::{Cluster, start_cluster};
 
 const PAGE: &str = include_str!("../../../docs/watch.html");
 
@@ -51,7 +51,7 @@ fn urls(cluster: &Cluster, ids: impl Iterator<Item = usize>) -> String {
 #[test]
 fn browser_follows_watch_across_restart_of_its_node() {
     let (server, origin) = page_server();
-    let mut cluster = Cluster::start(1, &["--http", &free_address(), "--http-origin", &origin]);
+    let mut cluster = start_cluster(1, &["--http", &free_address(), "--http-origin", &origin]);
     put(leader(&cluster), "/v1/kv/a1", b"before").is(201);
     let query = format!("prefix=a{}", urls(&cluster, 1..=1));
     let Some(browser) = open(server, &query) else { return };

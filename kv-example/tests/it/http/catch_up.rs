@@ -2,7 +2,6 @@
 
 use std::io::{self, Read};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -10,10 +9,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use test_support::http::{get, put};
-use test_support::{Browser, Process, eventually};
+use test_support::{Browser, Process, eventually, wait_until};
 
 use super::{cluster, leader};
-use crate::process::{Cluster, PROGRAM};
+use crate::process::Cluster;
 
 /// A cluster of one node with a snapshot of 4 MB, and a node 2 behind a slow link.
 struct Joining {
@@ -71,8 +70,7 @@ fn forward(from: TcpStream, mut to: TcpStream, is_slow: Arc<AtomicBool>) {
 fn commands_and_metrics_show_progress_of_a_snapshot() {
     let joining = Joining::start();
     let Joining { cluster, address, is_slow } = &joining;
-    let add = ["add", "--cluster", &cluster.members, "--id", "2", "--address", address];
-    let add = Process::start(Command::new(PROGRAM).args(add));
+    let add = Process::start(&mut cluster.command(&["add", "--id", "2", "--address", address]));
     let size = get(cluster.http(1), "/v1/status").json()["snapshot"]["bytes"].take();
     let is_partial = |listed: &Value| {
         let received = listed[0]["snapshot_received_bytes"].as_u64();
@@ -85,16 +83,16 @@ fn commands_and_metrics_show_progress_of_a_snapshot() {
     eventually("JSON shows the progress", || is_partial(&cluster.status()[0]["catching_up"]));
     let words = "of a snapshot of 3.8 MiB";
     for command in ["status", "members"] {
-        eventually(command, || cluster.run(&[command]).ok().text().contains(words).then_some(()));
+        wait_until(command, || cluster.run(&[command]).ok().text().contains(words));
     }
     let metric = format!("raft_catch_up_snapshot_bytes{{member=\"2\"}} {size}\n");
-    eventually(&metric, || get(cluster.http(1), "/metrics").text().contains(&metric).then_some(()));
+    wait_until(&metric, || get(cluster.http(1), "/metrics").text().contains(&metric));
     add.hears(|line| (line.starts_with("node 2 is ") && line.ends_with(words)).then_some(()));
 
     is_slow.store(false, Ordering::Relaxed);
     add.end().ok();
     for id in [1, 2] {
-        eventually("the node has caught up", || (joining.listed_by(id) == json!([])).then_some(()));
+        wait_until("the node has caught up", || joining.listed_by(id) == json!([]));
     }
 }
 

@@ -3,13 +3,13 @@
 use std::io::{BufReader, Read, Write};
 use std::time::Instant;
 
-use kv_example::store::Store;
 use raft_rsm::raft_core::Member;
 use raft_rsm::{Incarnation, MembershipChange, NodeId, block_on};
 use test_support::http::{ask, connect, get, put, read_head};
-use test_support::{Browser, TIME_LIMIT, eventually};
+use test_support::{Browser, TIME_LIMIT, eventually, wait_until};
 
-use super::{cluster, leader};
+use super::{HTTP, cluster, leader};
+use crate::process::{patient_client, start_cluster};
 
 /// The number of samples that the page gets in two seconds, if the machine is not overloaded.
 const SAMPLES_MAX: u128 = 2000 / raft_dashboard::Page::SAMPLE_EACH.as_millis();
@@ -36,7 +36,7 @@ fn follows(browser: &Browser, event: &str, since: Instant, selector: &str, patte
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn page_follows_join_death_failover_and_lost_majority() {
     let Some(browser) = Browser::start() else { return };
-    let mut cluster = cluster(3, &[]);
+    let mut cluster = start_cluster(3, &HTTP);
     let own = cluster.leader() % 3 + 1;
     let node = cluster.http(own).to_owned();
     let status = || get(&node, "/v1/status").json();
@@ -47,9 +47,7 @@ fn page_follows_join_death_failover_and_lost_majority() {
     let since = Instant::now();
     cluster.add(4, &address);
     let added = cluster.status().iter().filter_map(|status| status["commit"].as_u64()).max();
-    eventually("the node knows the change", || {
-        (status()["commit"].as_u64() >= added).then_some(())
-    });
+    wait_until("the node knows the change", || status()["commit"].as_u64() >= added);
     follows(&browser, "a new member", since, "#node-4", &address);
     browser.shows("#voters", "4 of 4");
 
@@ -95,7 +93,7 @@ fn page_shows_address_as_text() {
     let cluster = cluster(1, &[]);
     let http = leader(&cluster);
     // The command line refuses such an address, but a program can add it.
-    let client = raft_rsm::connect::<Store>(&cluster.members.parse().unwrap());
+    let client = patient_client(&cluster.members);
     let member = Member::of_incarnation(NodeId(2), Incarnation(1), ADDRESS);
     block_on(client.change_membership(&MembershipChange::AddLearner(member), TIME_LIMIT)).unwrap();
     browser.open(&format!("http://{http}/"));

@@ -1,7 +1,7 @@
 //! Tests of writes that are sent twice with an `Idempotency-Key`.
 
-use test_support::eventually;
 use test_support::http::{ask, get, put};
+use test_support::wait_until;
 
 use super::{cluster, leader};
 
@@ -30,7 +30,7 @@ fn repeated_write_with_idempotency_key_is_made_once() {
 #[test]
 fn repeated_write_never_gets_etag_of_another_client() {
     let cluster = cluster(1, &[]);
-    eventually("version 2 is in force", || (cluster.status()[0]["version"] == 2).then_some(()));
+    wait_until("version 2 is in force", || cluster.status()[0]["version"] == 2);
     let node = leader(&cluster);
     let take = |name| {
         let response = ask(node, "PUT", "/v1/kv/lock", &[(NAME, name)], b"taken");
@@ -54,9 +54,8 @@ fn write_is_repeated_after_upgrade_of_store() {
     put(leader(&cluster), "/v1/kv/k", b"v").is(201);
     assert_eq!(write(leader(&cluster), "\"1\"").is(200).header("etag"), "\"2\"");
     cluster.options.retain(|option| !old.contains(&option.as_str()));
-    cluster.kill(1);
     cluster.restart(1);
-    eventually("version 2 is in force", || (cluster.status()[0]["version"] == 2).then_some(()));
+    wait_until("version 2 is in force", || cluster.status()[0]["version"] == 2);
     assert_eq!(write(leader(&cluster), "\"1\"").is(200).header("etag"), "\"2\"");
     assert_eq!(write(leader(&cluster), "\"2\"").is(200).header("etag"), "\"3\"");
 }
@@ -111,10 +110,10 @@ fn idempotency_key_is_forgotten_after_its_age() {
     let cluster = cluster(1, &limits);
     let node = leader(&cluster);
     for name in ["first", "second", "first"] {
-        eventually("there is room", || {
+        wait_until("there is room", || {
             let response =
                 ask(node, "POST", "/v1/leases", &[(NAME, name)], br#"{"ttl_seconds":9}"#);
-            (response.status == 201).then_some(())
+            response.status == 201
         });
     }
 }
@@ -126,10 +125,5 @@ fn idempotency_key_survives_loss_of_leader() {
     write(leader(&cluster));
     let first = cluster.leader();
     cluster.kill(first);
-    let next = eventually("another node leads", || {
-        let statuses = cluster.status();
-        let leads = |status: &&serde_json::Value| status["role"] == "leader";
-        statuses.iter().find(leads)?["id"].as_u64()
-    });
-    assert_eq!(write(cluster.http(usize::try_from(next).unwrap())).header("etag"), "\"1\"");
+    assert_eq!(write(leader(&cluster)).header("etag"), "\"1\"");
 }

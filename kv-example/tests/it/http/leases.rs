@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use test_support::eventually;
 use test_support::http::{ask, get};
+use test_support::wait_until;
 
 use super::{cluster, leader};
 
@@ -55,7 +55,7 @@ fn lease_ends_without_renewal() {
     let granted = ask(node, "POST", "/v1/leases", &[], br#"{"ttl_seconds": 0.2}"#).is(201).json();
     let path = format!("/v1/kv/k?lease={}", granted["id"]);
     ask(node, "PUT", &path, &[], b"v");
-    eventually("the lease ends", || (get(node, "/v1/kv/k").status == 404).then_some(()));
+    wait_until("the lease ends", || get(node, "/v1/kv/k").status == 404);
 }
 
 #[test]

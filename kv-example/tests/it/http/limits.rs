@@ -2,11 +2,11 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use test_support::http::{ask, connect, get, put, read, read_head};
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, eventually, wait_until};
 
 use super::{cluster, leader};
 use crate::process::Cluster;
@@ -24,6 +24,14 @@ fn until_closed(stream: &mut TcpStream) -> Vec<u8> {
     all
 }
 
+/// Returns whether the node neither answers nor closes the connection within a short time.
+fn is_silent(stream: &TcpStream) -> bool {
+    stream.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    // A read with a timeout is interrupted if the process is stopped and continued.
+    let waits = [ErrorKind::WouldBlock, ErrorKind::Interrupted];
+    stream.peek(&mut [0]).is_err_and(|error| waits.contains(&error.kind()))
+}
+
 #[test]
 fn incomplete_requests_time_out_and_others_are_served() {
     let cluster = cluster(1, &[]);
@@ -35,23 +43,11 @@ fn incomplete_requests_time_out_and_others_are_served() {
     body.write_all(b"PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\nhalf").unwrap();
     put(node, "/v1/kv/other", b"v").is(201);
     // A client cannot keep its connection open by sending the head of a request byte by byte.
-    while head.write_all(b"y").is_ok() && begun.elapsed() < TIME_LIMIT {
+    while head.write_all(b"y").is_ok() && begun.elapsed() < TIME_LIMIT && is_silent(&head) {
         let _ = slow.write_all(b"z");
-        let mut answer = [0; 1];
-        head.set_read_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
-        match head.read(&mut answer) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Ok(_) | Err(_) => break,
-        }
     }
     // A client cannot keep its connection open by sending the body byte by byte either.
-    slow.set_read_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
-    while slow.write_all(b"z").is_ok() && begun.elapsed() < TIME_LIMIT {
-        match slow.peek(&mut [0; 1]) {
-            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            Ok(_) | Err(_) => break,
-        }
-    }
+    while slow.write_all(b"z").is_ok() && begun.elapsed() < TIME_LIMIT && is_silent(&slow) {}
     slow.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     read(&mut std::io::BufReader::new(slow)).fails(408, "body-too-slow");
     until_closed(&mut silent);
@@ -165,8 +161,8 @@ fn watchers_that_do_not_read_hold_little_memory() {
             stream
         })
         .collect();
-    eventually("all watches are open", || {
-        get(&node, "/metrics").is(200).text().contains("\nkv_http_watches 200\n").then_some(())
+    wait_until("all watches are open", || {
+        get(&node, "/metrics").is(200).text().contains("\nkv_http_watches 200\n")
     });
     put(&node, "/v1/kv/k", &vec![b'x'; 1024 * 1024]).is(201);
     get(&node, "/metrics").is(200);
@@ -238,10 +234,10 @@ fn connection_above_limit_gets_503() {
         (&"busy".into(), &false.into())
     );
     drop(watches);
-    eventually("there is room again", || {
+    wait_until("there is room again", || {
         let mut stream = connect(node);
         let request = b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
         let _ = stream.write_all(request);
-        until_closed(&mut stream).starts_with(b"HTTP/1.1 200").then_some(())
+        until_closed(&mut stream).starts_with(b"HTTP/1.1 200")
     });
 }

@@ -1,8 +1,8 @@
 //! Tests of followers, and of nodes without a leader.
 
 use serde_json::json;
-use test_support::eventually;
 use test_support::http::{ask, get, put};
+use test_support::{eventually, wait_until};
 
 use super::{cluster, leader};
 
@@ -29,8 +29,8 @@ fn follower_answers_reads_and_forwards_all_writes() {
 #[test]
 fn write_at_follower_returns_etag_that_matches() {
     let cluster = cluster(2, &[]);
-    eventually("version 2 is in force", || {
-        cluster.status().iter().all(|status| status["version"] == 2).then_some(())
+    wait_until("version 2 is in force", || {
+        cluster.status().iter().all(|status| status["version"] == 2)
     });
     let node = cluster.http(3 - cluster.leader());
     // From the second round on, the key repeats a version, so its tag has the long form.

@@ -1,6 +1,7 @@
 //! Runs the examples of `docs/http.md` one after the other on a new node, and compares their
 //! output.
 
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use test_support::eventually;
@@ -78,8 +79,10 @@ fn http_examples_match_manual_with_curl() {
         return test_support::skip("curl is not on the PATH");
     }
     check(|address, line| {
+        // A slow machine needs more than a second. After five, the node would add a comment to the events.
+        let line = line.replace("--max-time 1 ", "--max-time 4 ");
         let mut shell = Command::new("sh");
-        shell.args(["-c", line]).env("KV", format!("http://{address}"));
+        shell.args(["-c", &line]).env("KV", format!("http://{address}"));
         let output = shell.output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     });
@@ -125,24 +128,16 @@ fn http_examples_match_manual_with_test_client() {
     });
 }
 
-/// Returns the text of a stream until it pauses for a second, without the size lines of the chunked encoding.
+/// Returns the text of a stream without the size lines of the chunked encoding. The text ends before the
+/// first comment, which the node sends when it has no more events.
 fn stream(address: &str, path: &str) -> String {
-    use std::io::{BufRead, BufReader, Write};
     let mut stream = connect(address);
     write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
     let mut stream = BufReader::new(stream);
     read_head(&mut stream).is(200);
-    stream.fill_buf().unwrap();
-    stream.get_ref().set_read_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
-    let mut text = String::new();
-    let mut line = String::new();
-    while stream.read_line(&mut line).is_ok_and(|read| read > 0) {
-        if !line.ends_with("\r\n") {
-            text.push_str(&line);
-        }
-        line.clear();
-    }
-    text
+    let lines = stream.split(b'\n').map(|line| String::from_utf8(line.unwrap()).unwrap());
+    let lines = lines.filter(|line| !line.ends_with('\r'));
+    lines.take_while(|line| !line.starts_with(':')).map(|line| line + "\n").collect()
 }
 
 /// Splits a command into words like a shell, as far as the examples need it.

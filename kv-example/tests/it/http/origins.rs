@@ -83,7 +83,6 @@ fn browser_must_use_a_name_of_the_node() {
     read(node, "proxy.example", "").is(200);
     read(node, "proxy.example", "accept-language: *\r\nsec-fetch-mode: cors\r\n").is(200);
 
-    cluster.kill(1);
     cluster.restart_with(1, &["--http-host", "proxy.example"]);
     read(leader(&cluster), "proxy.example", "accept-language: en\r\n").is(200);
     read(leader(&cluster), "other.example", "").fails(403, "unknown-host");

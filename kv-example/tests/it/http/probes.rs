@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use test_support::eventually;
 use test_support::http::{get, put};
+use test_support::{eventually, wait_until};
 
 use super::{cluster, leader};
 
@@ -27,9 +27,7 @@ fn removed_node_shows_its_removal() {
     let cluster = cluster(3, &[]);
     leader(&cluster);
     cluster.run(&["remove", "--id", "3"]).ok();
-    eventually("node 3 knows that it was removed", || {
-        (cluster.status()[2]["removed"] == true).then_some(())
-    });
+    wait_until("node 3 knows that it was removed", || cluster.status()[2]["removed"] == true);
     get(cluster.http(3), "/readyz").fails(503, "removed");
     let table = cluster.run(&["status"]).ok().text().to_owned();
     let rows: Vec<_> = table.lines().map(|row| row.contains("removed")).collect();
@@ -96,8 +94,8 @@ fn metrics_count_requests_of_both_protocols() {
             .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
             .unwrap()
     };
-    eventually("each proposal has a latency", || {
-        (value("raft_proposal_seconds_count") == value("raft_proposals_total")).then_some(())
+    wait_until("each proposal has a latency", || {
+        value("raft_proposal_seconds_count") == value("raft_proposals_total")
     });
     for name in
         ["proposals_total", "queries_total", "read_seconds_count", "log_write_seconds_count"]
@@ -118,7 +116,7 @@ fn metrics_show_age_of_newest_snapshot() {
     assert!(!has_age());
     put(node, "/v1/kv/k", b"v").is(201);
     cluster.run(&["snapshot"]).ok();
-    eventually("the snapshot has an age", || has_age().then_some(()));
+    wait_until("the snapshot has an age", || has_age());
 }
 
 #[test]

@@ -1,57 +1,33 @@
 //! Tests of nodes with very low limits, which run in the process of the test.
 
-use std::sync::Arc;
-
 use kv_example::http;
 use kv_example::limits::Limits;
 use kv_example::store::Store;
-use raft_rsm::raft_core::{Configuration, Member, NodeId};
-use raft_rsm::runtime::TokioRuntime;
-use raft_rsm::storage::fs::StdFileSystem;
-use raft_rsm::storage::{FileStorage, FileStorageOptions};
-use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
-use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, Runtime};
-use test_support::eventually;
+use raft_rsm::testing::TestCluster;
+use raft_rsm::{NodeId, Options};
+use test_support::TIME_LIMIT;
 use test_support::http::{Response, ask, get, put};
 
 use super::watches::Watch;
 
-const ONE: NodeId = NodeId(1);
-
 /// Starts a node, waits until it leads, and runs `test` with its address.
-fn with_node(limits: Limits, change: impl FnOnce(&mut Options), test: impl FnOnce(&str)) {
-    let dir = tempfile::tempdir().unwrap();
+fn with_node(limits: Limits, change: impl Fn(&mut Options), test: impl FnOnce(&str)) {
+    let machine = move || Store::new(limits);
+    let cluster = TestCluster::start_with(1, machine, |options| {
+        options.core.limits.command_bytes_max = limits.command_bytes_max();
+        options.request_timeout = TIME_LIMIT;
+        change(options);
+    });
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let mut options = Options::new(ONE);
-    options.core.limits.command_bytes_max = limits.command_bytes_max();
-    change(&mut options);
-    let (raft, serving, address) = runtime.block_on(async {
-        let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::current().unwrap());
-        let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
-        let storage = FileStorage::create(
-            FileStorageOptions::new(dir.path().join("data"), ClusterId(1), ONE),
-            Configuration::of_members([Member::new(ONE, "")], [], []),
-            Arc::new(StdFileSystem),
-            Arc::clone(&runtime),
-        );
-        let storage = Arc::new(storage.await.unwrap());
-        let store = Store::new(limits);
-        let transport = network.transport(ONE);
-        let raft = Raft::start(options, store, storage, transport, Arc::clone(&runtime));
-        let raft = raft.await.unwrap();
-        let listen = "127.0.0.1:0".to_owned();
-        let at = http::Options { listen, advertise: None, connections_max: 100 };
-        let listening = http::Listening::bind(&at).await.unwrap();
-        let address = listening.address().to_string();
-        let others = Client::new(network.connector(), runtime, ClientOptions::default());
-        (raft.clone(), listening.serve(raft, limits, others), address)
-    });
-    eventually("the node leads", || (get(&address, "/readyz").status == 200).then_some(()));
+    let _entered = runtime.enter();
+    let at =
+        http::Options { listen: "127.0.0.1:0".to_owned(), advertise: None, connections_max: 100 };
+    let listening = runtime.block_on(http::Listening::bind(&at)).unwrap();
+    let address = listening.address().to_string();
+    let serving = listening.serve(cluster.node(NodeId(1)), limits, cluster.client());
     test(&address);
-    runtime.block_on(async {
-        raft.shutdown().await;
-        serving.stop().await;
-    });
+    drop(cluster);
+    runtime.block_on(serving.stop());
 }
 
 fn put_named(node: &str, key: &str, name: &str) -> Response {

@@ -139,7 +139,6 @@ fn watch_of_lost_history_gets_410() {
     let mut cluster = cluster(1, &[]);
     put(leader(&cluster), "/v1/kv/k", b"v").is(201);
     cluster.run(&["snapshot"]).ok();
-    cluster.kill(1);
     cluster.restart(1);
     let node = leader(&cluster);
     let error = get(node, "/v1/watch?from=1").fails(410, "compacted");
@@ -179,7 +178,6 @@ fn watch_continues_after_restart_from_snapshot() {
     let (id, ..) = Watch::open(node, "prefix=a&from=1", None).next().unwrap();
     put(node, "/v1/kv/b", b"v").is(201);
     cluster.run(&["snapshot"]).ok();
-    cluster.kill(1);
     cluster.restart(1);
     let node = leader(&cluster);
     let mut watch = Watch::open(node, "prefix=a", Some(&id));

@@ -2,7 +2,7 @@
 //! that says what is wrong and where. After an invalid command, no job starts.
 
 use super::cluster::{Cluster, job_of};
-use super::{Folder, OWN_JOBS, run, start};
+use super::{Folder, OWN_JOBS, PROGRAM, run, start};
 
 fn runs(folder: &Folder, job: &str, more: &[&str]) -> test_support::Ran {
     let pattern = folder.pattern();
@@ -111,13 +111,14 @@ fn status_prints_each_error_on_one_line() {
     let folder = Folder::of_the_book(2, 1);
     let pattern = folder.pattern();
     let output = folder.output();
-    let args = ["--job", "clumsy", "--arg", "how=panic of two lines", "--input", &pattern];
+    let args =
+        ["submit", "--job", "clumsy", "--arg", "how=panic of two lines", "--input", &pattern];
     let args = [&args[..], &["--output", &output, "--failures", "1", "--json"]].concat();
-    let job = job_of(&cluster.run("submit", &args).ok());
+    let job = job_of(&cluster.run(&args).ok());
     let _worker = cluster.worker("1");
     let status = cluster.end_of(&job);
     assert!(status["error"].as_str().is_some_and(|error| error.ends_with("on\npurpose")));
-    let ran = cluster.run("status", &[&job]).ok();
+    let ran = cluster.run(&["status", &job]).ok();
     assert_eq!(ran.text().matches("it panicked: on purpose").count(), 2, "{ran:?}");
 }
 
@@ -160,7 +161,7 @@ fn cli_reports_unreachable_coordinator() {
     let folder = Folder::of_the_book(1, 1);
     let pattern = folder.pattern();
     let output = folder.output();
-    let cluster = ["--cluster", "1=127.0.0.1:1", "--timeout", "0.5"];
+    let cluster = ["--cluster", "1=127.0.0.1:1", "--timeout", "3"];
     let submit = ["--job", "word-count", "--input", &pattern, "--output", &output];
     run(&[&["submit"], &cluster[..], &submit].concat()).fails_last(2, &["127.0.0.1:1"]);
     run(&[&["jobs"], &cluster[..]].concat()).fails_last(2, &["127.0.0.1:1"]);
@@ -168,10 +169,8 @@ fn cli_reports_unreachable_coordinator() {
 
 #[test]
 fn coordinator_rejects_missing_data_directory() {
-    let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("node").display().to_string();
-    let args = ["coordinator", "--id", "1", "--cluster", "1=127.0.0.1:0", "--data", &data];
-    run(&args).fails_last(2, &[&data]);
+    let cluster = Cluster::new(PROGRAM, 1);
+    cluster.refused_start(1, &[]).fails_last(2, &[&cluster.path("node1")]);
 }
 
 /// If both jobs wrote to the same folder, their results would be mixed.

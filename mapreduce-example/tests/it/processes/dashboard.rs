@@ -5,20 +5,28 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use test_support::proxy::Configuration;
-use test_support::{Browser, Process, TIME_LIMIT, eventually};
+use test_support::{Browser, eventually};
 
 use super::cluster::Cluster;
-use super::{Folder, OWN_JOBS, run, start};
+use super::{Folder, OWN_JOBS, PROGRAM, start};
 
-fn page_address(process: &Process) -> String {
-    process.hears(|line| Some(line.strip_prefix("the page is at http://")?.replace('/', "")))
+fn page_address(line: &str) -> Option<String> {
+    Some(line.strip_prefix("the page is at http://")?.replace('/', ""))
+}
+
+/// Starts a coordinator with a live page. Also returns the address of the page.
+fn cluster_with_page(program: &str) -> (Cluster, String) {
+    let mut cluster = Cluster::new(program, 1);
+    cluster.restart_with(1, &["--init", "--http", "127.0.0.1:0"]);
+    let address =
+        eventually("the page", || cluster.node(1).logged().lines().find_map(page_address));
+    (cluster, address)
 }
 
 /// Returns the whole response. It is empty if the server closes the connection.
 fn get(address: &str, path: &str, host: &str) -> String {
-    let mut stream = TcpStream::connect(address).unwrap();
+    let mut stream = test_support::http::connect(address);
     let mut response = String::new();
-    stream.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     let _ = write!(stream, "GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     let _ = stream.read_to_string(&mut response);
     response
@@ -40,7 +48,7 @@ fn page_of_run_shows_straggler_and_end_of_job() {
         ["run", "--job", "staged", "--arg", &argument, "--input", &input, "--output", &output];
     let args = [&job[..], &["--workers", "1", "--http", "127.0.0.1:0"]].concat();
     let running = start(OWN_JOBS, &args);
-    browser.open(&format!("http://{}/", page_address(&running)));
+    browser.open(&format!("http://{}/", running.hears(page_address)));
     for text in ["2 done, 1 running, 0 waiting", "in/2.txt", "straggler"] {
         browser.shows("#details", text);
     }
@@ -53,16 +61,16 @@ fn page_of_run_shows_straggler_and_end_of_job() {
 fn page_of_coordinator_shows_file_name_as_text() {
     const NAME: &str = "<img src=x onerror=alert(1)><i>&amp;";
     let Some(browser) = Browser::start() else { return };
-    let mut cluster = Cluster::of(OWN_JOBS, 1);
-    browser.open(&format!("http://{}/", page_address(cluster.restart_with_page(1))));
+    let (cluster, address) = cluster_with_page(OWN_JOBS);
+    browser.open(&format!("http://{address}/"));
     let _worker = cluster.worker("1");
     let folder = Folder::of_the_book(1, 0);
     let inputs = folder.dir.path().join(NAME);
     fs::create_dir(&inputs).unwrap();
     fs::write(inputs.join("1.txt"), "word\n").unwrap();
-    let job = ["--job", "clumsy", "--arg", "how=error in map", "--failures", "1"];
+    let job = ["submit", "--job", "clumsy", "--arg", "how=error in map", "--failures", "1"];
     let places = ["--input", inputs.to_str().unwrap(), "--output", &folder.output()];
-    cluster.run("submit", &[&job[..], &places].concat()).ok();
+    cluster.run(&[&job[..], &places].concat()).ok();
     browser.shows("#details", &format!("{NAME}/1.txt"));
     browser.shows("#details", "it would not");
     assert_eq!(browser.evaluate("document.querySelectorAll('img, i').length"), 0);
@@ -73,8 +81,7 @@ fn page_of_coordinator_shows_file_name_as_text() {
 #[test]
 fn page_behind_nginx_shows_errors_and_names_on_a_phone() {
     const NAME: &str = "Größe  100% [1]";
-    let mut cluster = Cluster::of(OWN_JOBS, 1);
-    let address = page_address(cluster.restart_with_page(1));
+    let (cluster, address) = cluster_with_page(OWN_JOBS);
     let Some(nginx) = Configuration::with_prefixes("127.0.0.1:8301", &address).start() else {
         return;
     };
@@ -85,8 +92,8 @@ fn page_behind_nginx_shows_errors_and_names_on_a_phone() {
     let folder = Folder::of_the_book(2, 1);
     let pattern = folder.pattern();
     let output = folder.dir.path().join(NAME).display().to_string();
-    let job = ["--job", "clumsy", "--arg", "how=error in map", "--failures", "1"];
-    cluster.run("submit", &[&job[..], &["--input", &pattern, "--output", &output]].concat()).ok();
+    let job = ["submit", "--job", "clumsy", "--arg", "how=error in map", "--failures", "1"];
+    cluster.run(&[&job[..], &["--input", &pattern, "--output", &output]].concat()).ok();
     browser.shows("#details", &format!("output {output}"));
     browser.shows("#details table", "it would not");
     let fits = "[...document.querySelectorAll('.scroll td')]
@@ -104,8 +111,7 @@ fn page_behind_nginx_shows_errors_and_names_on_a_phone() {
 
 #[test]
 fn page_server_checks_host_and_limits_connections() {
-    let mut cluster = Cluster::start();
-    let address = page_address(cluster.restart_with_page(1));
+    let (_cluster, address) = cluster_with_page(PROGRAM);
     let idle: Vec<_> = (0..128).map(|_| TcpStream::connect(&address).unwrap()).collect();
     assert_eq!(get(&address, "/", &address), "");
     drop(idle);
@@ -122,11 +128,8 @@ fn page_server_checks_host_and_limits_connections() {
 #[test]
 fn coordinator_with_taken_page_port_creates_no_data() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let dir = tempfile::tempdir().unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let data = dir.path().join("node");
-    let node = ["coordinator", "--id", "1", "--cluster", "1=127.0.0.1:0", "--init"];
-    let ran = run(&[&node[..], &["--data", data.to_str().unwrap(), "--http", &address]].concat());
-    ran.fails_last(2, &[&address, "--http"]);
-    assert!(!data.exists());
+    let cluster = Cluster::new(PROGRAM, 1);
+    cluster.refused_start(1, &["--init", "--http", &address]).fails_last(2, &[&address, "--http"]);
+    assert!(!cluster.data(1).exists());
 }

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use test_support::{Process, eventually};
+use test_support::{Process, wait_until};
 
 use super::cluster::{Cluster, job_of};
 use super::{Folder, PROGRAM, start, whole_book};
@@ -65,8 +65,9 @@ fn full_disk_fails_job_in_reduce_phase() {
     let folder = Folder::of_text(whole_book(), 8, 1);
     let pattern = folder.pattern();
     let output = folder.output();
-    let args = ["--job", "sort", "--input", &pattern, "--output", &output, "--reducers", "1"];
-    let submit = cluster.run("submit", &[&args[..], &["--json", "--failures", "2"]].concat());
+    let args =
+        ["submit", "--job", "sort", "--input", &pattern, "--output", &output, "--reducers", "1"];
+    let submit = cluster.run(&[&args[..], &["--json", "--failures", "2"]].concat());
     let status = cluster.end_of(&job_of(&submit.ok()));
     let error = status["error"].as_str().unwrap_or_default();
     let place = format!("{output}/_mapreduce/");
@@ -85,8 +86,8 @@ fn healthy_worker_takes_over_after_full_disk() {
     let full = full_worker(&cluster, 4);
     let folder = Folder::of_the_book(4, 1);
     let job = job_of(&cluster.submit(&folder, &["--json", "--failures", "100"]).ok());
-    eventually("a failure", || {
-        cluster.status(&job)["failures"].as_array().is_some_and(|all| !all.is_empty()).then_some(())
+    wait_until("a failure", || {
+        cluster.job(&job)["failures"].as_array().is_some_and(|all| !all.is_empty())
     });
     let _healthy = cluster.worker("1");
     assert_eq!(cluster.end_of(&job)["state"], "succeeded");

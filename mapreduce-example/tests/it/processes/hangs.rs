@@ -19,7 +19,7 @@ fn worker_reports_hung_call_and_exits() {
     let ended = cluster.worker_with(&["--slots", "1", "--hang-seconds", "10"]).end();
     ended.fails_last(1, &[&job, "map task 1", "hangs", "10 seconds"]);
     assert_eq!(ended.stderr.lines().count(), 1, "{ended:?}");
-    let status = cluster.status(&job);
+    let status = cluster.job(&job);
     let failure = status["failures"][0]["error"].as_str().unwrap_or_default();
     assert!(failure.contains("word-count") && failure.contains("hung"), "{status}");
     assert_eq!(status["attempts"], serde_json::json!([]), "{status}");
@@ -27,7 +27,7 @@ fn worker_reports_hung_call_and_exits() {
     std::fs::remove_file(&pipe).unwrap();
     std::fs::write(&pipe, text).unwrap();
     let worker = cluster.worker("1");
-    cluster.run("close", &[]).ok();
+    cluster.run(&["close"]).ok();
     assert_eq!(worker.end().code, Some(0));
     folder.assert_is_done("word-count", &[]);
 }

@@ -1,67 +1,51 @@
 //! Tests of what the program has from `raft-service`: the operator's commands, probes and JSON.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use test_support::{Process, Ran, TIME_LIMIT, eventually, free_members, is_ignored};
+use test_support::http::ask;
+use test_support::{Process, Ran, is_ignored, wait_until};
 
 use super::PROGRAM;
+use super::cluster::{Cluster, job_of};
 
-/// Returns the command `line`, which runs in `dir` and finds its cluster in the environment.
-fn command(dir: &Path, cluster: &str, line: &str) -> Command {
-    let mut command = Command::new(PROGRAM);
-    command.current_dir(dir).args(line.split(' '));
-    command.env("RAFT_CLUSTER", cluster).env("RAFT_TIMEOUT", "120").env_remove("RUST_LOG");
-    command
+fn command(cluster: &Cluster, line: &str) -> Command {
+    cluster.command(&line.split(' ').collect::<Vec<_>>())
 }
 
 /// Returns the status code of the response.
 fn request(address: &str, line: &str) -> u16 {
-    let mut stream = TcpStream::connect(address).unwrap();
-    let mut response = String::new();
-    stream.set_read_timeout(Some(TIME_LIMIT)).unwrap();
-    let head = format!("{line} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
-    stream.write_all(head.as_bytes()).unwrap();
-    stream.read_to_string(&mut response).unwrap();
-    response.split(' ').nth(1).unwrap().parse().unwrap()
+    let (method, path) = line.split_once(' ').unwrap();
+    ask(address, method, path, &[], b"").status
 }
 
 #[test]
 fn coordinator_rejoins_with_its_jobs_after_loss_of_disk() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = free_members(3);
-    let run = |line: &str| Ran::of(&mut command(dir.path(), &cluster, line));
-    let repeat =
-        |line: &str| eventually(line, || Some(run(line)).filter(|ran| ran.code == Some(0)));
-    let start = |id: u64, how: &str| {
-        let line = format!("coordinator --id {id} --data node{{id}} {how}");
-        Process::start(&mut command(dir.path(), &cluster, &line))
-    };
-    let [_one, _two, three] = [1, 2, 3].map(|id| start(id, "--init"));
-    let address = cluster.rsplit('=').next().unwrap();
-    assert_eq!(three.line(0), format!("ready: node 3 of the coordinator listens on {address}"));
-    run("generate text --files 1 --bytes 100").ok();
-    let job = run("submit --job word-count --input text --output out --json").ok().json();
+    let mut cluster = Cluster::of(PROGRAM, 3);
+    let run = |cluster: &Cluster, line: &str| Ran::of(&mut command(cluster, line));
+    let ready = format!("ready: node 3 of the coordinator listens on {}", cluster.address(3));
+    assert_eq!(cluster.node(3).line(0), ready);
+    run(&cluster, "generate text --files 1 --bytes 100").ok();
+    let job =
+        job_of(&run(&cluster, "submit --job word-count --input text --output out --json").ok());
 
-    drop(three);
-    std::fs::remove_dir_all(dir.path().join("node3")).unwrap();
-    run("coordinator --id 3 --data node3").fails(2, &["--rejoin"]);
-    let three = start(3, "--rejoin");
-    repeat(three.line(1).split_once("waits to be added: mapreduce-example ").unwrap().1);
-    repeat("transfer --to 3");
-    assert_eq!(run("status --json").ok().json()[2]["reachable"], true);
-    assert_eq!(run(&format!("status {} --json", job["job"])).ok().json()["name"], "word-count");
+    cluster.lose(3);
+    cluster.refused_start(3, &[]).fails(2, &["--rejoin"]);
+    let mut rejoin = command(&cluster, "coordinator --id 3 --data node{id} --rejoin");
+    cluster.start(3, &mut rejoin);
+    let advice = cluster.node(3).line(1);
+    let add = advice.split_once("waits to be added: mapreduce-example ").unwrap().1;
+    run(&cluster, add).ok();
+    cluster.make_leader(3);
+    assert_eq!(cluster.status()[2]["reachable"], true);
+    assert_eq!(cluster.job(&job)["name"], "word-count");
 }
 
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn coordinator_page_is_read_only_and_plain_without_tokens() {
-    let dir = tempfile::tempdir().unwrap();
-    let cluster = free_members(1);
-    let command = |line: &str| command(dir.path(), &cluster, line);
+    let cluster = Cluster::new(PROGRAM, 1);
+    let command = |line: &str| command(&cluster, line);
     let start = |line: &str| {
         let process = Process::start(&mut command(&format!("{line} --json")));
         let ready: Value = process.line(0).parse().unwrap();
@@ -72,7 +56,7 @@ fn coordinator_page_is_read_only_and_plain_without_tokens() {
     let line = "coordinator --id 1 --data node --tls certs/node1 --http 127.0.0.1:0";
     let (mut node, ready) = start(&format!("{line} --init"));
     let http = ready["http"].as_str().unwrap();
-    eventually("a leader", || (request(http, "GET /leaderz") == 200).then_some(()));
+    wait_until("a leader", || request(http, "GET /leaderz") == 200);
     for path in ["/", "/cluster", "/cluster/metrics", "/metrics", "/healthz", "/v1/members"] {
         assert_eq!(request(http, &format!("GET {path}")), 200, "{path}");
     }

@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use mapreduce_example::jobs::words;
 use serde_json::Value;
-use test_support::{Process, eventually, is_ignored, short_or_long};
+use test_support::{
+    Process, Ran, client_command, eventually, is_ignored, short_or_long, wait_until,
+};
 
 use super::cluster::{Cluster, eventually_gone, job_of};
-use super::{Folder, OWN_JOBS, child_of, sorted, start, start_command};
+use super::{Folder, OWN_JOBS, child_of, sorted, start_command};
 
 pub(super) const INPUTS: usize = 8;
 pub(super) const REDUCERS: usize = 10;
@@ -54,15 +56,18 @@ impl Stage {
         args.into_iter().map(str::to_owned).collect()
     }
 
+    /// Submits the job, and returns its id.
+    fn submit(&self, cluster: &Cluster) -> String {
+        job_of(&Ran::of(cluster.command(&["submit"]).args(self.args())).ok())
+    }
+
     pub(super) fn run(&self, workers: &str) -> Process {
         self.run_with(workers, &[])
     }
 
     pub(super) fn run_with(&self, workers: &str, options: &[&str]) -> Process {
-        let args = self.args();
-        let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let run = ["run", "--workers", workers, "--slots", "1"];
-        start(OWN_JOBS, &[&run, options, &args].concat())
+        let mut command = client_command(OWN_JOBS, &["run", "--workers", workers, "--slots", "1"]);
+        Process::start(command.args(options).args(self.args()))
     }
 
     pub(super) fn hold(&self, phase: &str, tasks: Range<usize>) {
@@ -105,9 +110,9 @@ impl Stage {
     /// Waits until calls for all of these tasks have started.
     #[track_caller]
     fn have_begun(&self, phase: &str, tasks: Range<usize>) {
-        eventually("the start of these calls", || {
+        wait_until("the start of these calls", || {
             let calls = self.calls(phase);
-            tasks.clone().all(|task| calls.contains_key(&task)).then_some(())
+            tasks.clone().all(|task| calls.contains_key(&task))
         });
     }
 
@@ -215,18 +220,16 @@ fn killed_workers_repeat_only_unfinished_tasks() {
         // When the last two calls run, they occupy both workers. So all other tasks of the phase
         // are done.
         let last = tasks - 2..tasks;
-        let calls = eventually("the last two calls", || {
-            let calls = stage.calls(phase);
-            last.clone().all(|task| calls.contains_key(&task)).then_some(calls)
-        });
+        stage.have_begun(phase, last.clone());
+        let calls = stage.calls(phase);
         let done: Calls =
             calls.clone().into_iter().filter(|(task, _)| *task < last.start).collect();
         for task in last.clone() {
             test_support::signal("KILL", calls[&task][0]);
         }
-        eventually("the same calls again", || {
+        wait_until("the same calls again", || {
             let calls = stage.calls(phase);
-            last.clone().all(|task| calls[&task].len() > 1).then_some(())
+            last.clone().all(|task| calls[&task].len() > 1)
         });
         stage.release(phase, last.clone());
         let mut calls = stage.calls(phase);
@@ -329,12 +332,10 @@ fn worker_gives_back_tasks_at_sigterm() {
     let stage = Stage::new();
     stage.hold("map", 0..INPUTS);
     let cluster = Cluster::of(OWN_JOBS, 1);
-    let args = stage.args();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let job = job_of(&cluster.run("submit", &args).ok());
+    let job = stage.submit(&cluster);
     let first = cluster.worker("4");
     stage.have_begun("map", 0..4);
-    assert_eq!(cluster.status(&job)["attempts"].as_array().map(Vec::len), Some(4));
+    assert_eq!(cluster.job(&job)["attempts"].as_array().map(Vec::len), Some(4));
     first.signal("TERM");
     // The calls may continue before or after the worker receives the signal. In both cases, the
     // coordinator must list no running attempts once the worker has ended. This is long before the
@@ -342,7 +343,7 @@ fn worker_gives_back_tasks_at_sigterm() {
     stage.release("map", 0..4);
     let ended = first.end();
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    let status = cluster.status(&job);
+    let status = cluster.job(&job);
     assert_eq!(status["attempts"], Value::Array(vec![]), "{status}");
     stage.release("map", 4..INPUTS);
     let _second = cluster.worker("2");
@@ -388,15 +389,12 @@ fn cancelled_job_leaves_no_intermediate_files() {
     stage.hold("map", 1..INPUTS);
     let cluster = Cluster::of(OWN_JOBS, 1);
     let _worker = cluster.worker("1");
-    let args = stage.args();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let submit = [&["submit", "--cluster", cluster.text(), "--wait"], &args[..]].concat();
-    let waiting = start(OWN_JOBS, &submit);
+    let waiting = Process::start(cluster.command(&["submit", "--wait"]).args(stage.args()));
     stage.have_begun("map", 0..2);
     assert_eq!(stage.folder.left(), ["_mapreduce"], "the first map is done");
-    let jobs = cluster.run("jobs", &["--json"]).ok();
+    let jobs = cluster.run(&["jobs", "--json"]).ok();
     let jobs = jobs.json();
-    cluster.run("cancel", &[&jobs[0]["job"].to_string()]).ok();
+    cluster.run(&["cancel", &jobs[0]["job"].to_string()]).ok();
     waiting.end().fails_last(1, &["(staged) was cancelled"]);
     assert_eq!(stage.folder.left(), [""; 0]);
 }
@@ -434,22 +432,20 @@ fn finished_tasks_survive_leader_crash() {
     stage.hold("reduce", 4..REDUCERS);
     let mut cluster = Cluster::of(OWN_JOBS, 3);
     let _workers = [(); 3].map(|()| cluster.worker("1"));
-    let args = stage.args();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let job = job_of(&cluster.run("submit", &args).ok());
+    let job = stage.submit(&cluster);
     let done = |cluster: &Cluster| {
-        let status = cluster.status(&job);
+        let status = cluster.job(&job);
         [&status["maps"]["done"], &status["reduces"]["done"]].map(|done| done.as_u64().unwrap())
     };
     let until = |cluster: &Cluster, both: [u64; 2]| {
-        eventually("this number of finished tasks", || (done(cluster) == both).then_some(()));
+        wait_until("this number of finished tasks", || done(cluster) == both);
     };
 
     stage.have_begun("map", 2..5);
     until(&cluster, [2, 0]);
     let leader = cluster.kill_leader();
     assert_eq!(done(&cluster), [2, 0]);
-    cluster.start_again(leader);
+    cluster.restart(leader);
     // Release the three running tasks first, so that each worker gets one of the last three. If the
     // test released all six, one worker might become idle and start a second attempt at a task that
     // was held for long.
@@ -462,7 +458,7 @@ fn finished_tasks_survive_leader_crash() {
     let maps = stage.calls("map");
     let leader = cluster.kill_leader();
     assert_eq!(done(&cluster), [8, 4]);
-    cluster.start_again(leader);
+    cluster.restart(leader);
     stage.release("reduce", 4..REDUCERS);
 
     let status = cluster.end_of(&job);

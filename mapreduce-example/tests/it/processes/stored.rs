@@ -5,16 +5,17 @@
 use std::fs;
 use std::path::Path;
 
-use futures::executor::block_on;
-use mapreduce_example::ground::worker_client;
-use raft_rsm::raft_core::NodeId;
 use serde_json::Value;
-use test_support::{TIME_LIMIT, released};
+use test_support::{copy_dir, released};
 
+use super::PROGRAM;
 use super::cluster::Cluster;
 
-const ARCHIVES: [&[u8]; 2] =
-    [include_bytes!("stored/0.1.3.tar.gz"), include_bytes!("stored/0.1.4.tar.gz")];
+const ARCHIVES: [&[u8]; 3] = [
+    include_bytes!("stored/0.1.3.tar.gz"),
+    include_bytes!("stored/0.1.4.tar.gz"),
+    include_bytes!("stored/0.1.5.tar.gz"),
+];
 
 /// Clears the fields that change with time. The stored attempts have no workers any more, so their
 /// leases expire and their tasks become pending.
@@ -32,22 +33,11 @@ fn without_attempts(mut job: Value) -> Value {
 
 #[track_caller]
 fn assert_is_complete(cluster: &Cluster, jobs: &[Value]) {
-    let listed = cluster.run("jobs", &["--json"]).ok().json();
+    let listed = cluster.run(&["jobs", "--json"]).ok().json();
     assert_eq!(listed.as_array().unwrap().len(), jobs.len());
     for job in jobs {
-        let stored = cluster.status(&job["job"].to_string());
+        let stored = cluster.job(&job["job"].to_string());
         assert_eq!(without_attempts(stored), without_attempts(job.clone()));
-    }
-}
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let to = to.join(entry.file_name());
-        match entry.path().is_dir() {
-            true => copy(&entry.path(), &to),
-            false => drop(fs::copy(entry.path(), to).unwrap()),
-        }
     }
 }
 
@@ -59,17 +49,13 @@ fn coordinator_opens_complete_data_of_each_release() {
     for release in folders.filter(|path| path.is_dir()) {
         let jobs = fs::read_to_string(release.join("jobs.jsonl")).unwrap();
         let jobs: Vec<Value> = jobs.lines().map(|job| serde_json::from_str(job).unwrap()).collect();
-        let mut cluster = Cluster::start();
-        let node = cluster.kill_leader();
-        fs::remove_dir_all(cluster.data(node)).unwrap();
-        copy(&release.join("node"), &cluster.data(node));
-        cluster.start_again(node);
+        let mut cluster = Cluster::new(PROGRAM, 1);
+        copy_dir(&release.join("node"), &cluster.data(1));
+        cluster.restart(1);
         assert_is_complete(&cluster, &jobs);
         // The node has now rewritten the data in its current formats.
-        let (_runtime, client) = worker_client(&cluster.text().parse().unwrap());
-        block_on(client.snapshot(NodeId(node), TIME_LIMIT)).unwrap();
-        cluster.kill_leader();
-        cluster.start_again(node);
+        cluster.run(&["snapshot"]).ok();
+        cluster.restart(1);
         assert_is_complete(&cluster, &jobs);
         opened += 1;
     }
@@ -79,12 +65,30 @@ fn coordinator_opens_complete_data_of_each_release() {
 #[test]
 fn coordinators_open_complete_data_of_each_archived_release() {
     for archive in ARCHIVES {
-        let dir = tempfile::tempdir().unwrap();
-        released::unpack(archive, dir.path());
-        let cluster =
-            Cluster::on_data(3, |id, data| copy(&dir.path().join(format!("n{id}")), data));
-        let jobs: Value =
-            serde_json::from_slice(&fs::read(dir.path().join("jobs.json")).unwrap()).unwrap();
-        assert_eq!(cluster.run("jobs", &["--json"]).ok().json(), jobs);
+        let mut cluster = Cluster::new(PROGRAM, 3);
+        released::unpack(archive, cluster.dir());
+        for id in 1..=3 {
+            fs::rename(cluster.path(&format!("n{id}")), cluster.data(id)).unwrap();
+            cluster.restart(id);
+        }
+        let jobs: Value = cluster.read("jobs.json").parse().unwrap();
+        assert_eq!(cluster.run(&["jobs", "--json"]).ok().json(), jobs);
+    }
+}
+
+/// A node ignores a baseline that it cannot read, so a successful start does not show that it was compared.
+#[test]
+fn program_passes_the_baseline_of_each_release() {
+    for (number, archive) in ARCHIVES.into_iter().enumerate() {
+        let cluster = Cluster::new(PROGRAM, 1);
+        released::unpack(archive, cluster.dir());
+        for data in ["n1", "n2", "n3"] {
+            let trial = cluster.run(&["inspect", "--data", data, "--try-restore"]).ok();
+            // Releases have baselines since 0.1.5.
+            match number {
+                0 | 1 => assert!(trial.stderr.contains("has no baseline"), "{trial:?}"),
+                _ => assert_eq!(trial.stderr, ""),
+            }
+        }
     }
 }

@@ -2,38 +2,28 @@
 
 use std::process::Command;
 
-use test_support::free_members;
+use test_support::Process;
 
-use super::{Folder, PROGRAM, run, start, start_command};
+use super::cluster::Cluster;
+use super::{Folder, PROGRAM, start_command};
 
 #[test]
 fn job_runs_over_tls() {
-    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new(PROGRAM, 1);
     let folder = Folder::of_the_book(1, 1);
-    let path = |name: &str| dir.path().join(name).display().to_string();
-    let certs = ["kv-example", "certs", "--cluster", "1=127.0.0.1:1", "--out", &path("")];
-    raft_rsm::block_on(kv_example::cli::run(certs.map(Into::into)));
-    let cluster = free_members(1);
-    let start_as = |owner, args: &[&str]| {
-        start(PROGRAM, &[args, &["--cluster", &cluster, "--tls", &path(owner)]].concat())
+    cluster.run(&["certs", "--out", "certs"]).ok();
+    let certificate = cluster.path("certs/node1");
+    cluster.restart_with(1, &["--init", "--tls", &certificate]);
+    let start_as = |owner: &str, args: &[&str]| {
+        Process::start(cluster.command(args).args(["--tls", &format!("certs/{owner}")]))
     };
-    let node = start_as("node1", &["coordinator", "--id", "1", "--init", "--data", &path("data")]);
-    assert!(node.becomes_ready());
     let _worker = start_as("write", &["worker"]);
 
-    let submit = [
-        "submit",
-        "--wait",
-        "--job",
-        "word-count",
-        "--input",
-        &folder.pattern(),
-        "--output",
-        &folder.output(),
-    ];
+    let places = ["--input", &folder.pattern(), "--output", &folder.output()];
+    let submit = [&["submit", "--wait", "--job", "word-count"], &places[..]].concat();
     start_as("read", &submit).end().fails_last(1, &["needs the role write"]);
-    run(&["jobs", "--cluster", &cluster]).fails_last(2, &["requires TLS"]);
-    let plain = start(PROGRAM, &["worker", "--cluster", &cluster]);
+    cluster.run(&["jobs"]).fails_last(2, &["requires TLS"]);
+    let plain = Process::start(&mut cluster.command(&["worker"]));
     for (worker, reason) in
         [(start_as("read", &["worker"]), "needs the role write"), (plain, "requires TLS")]
     {

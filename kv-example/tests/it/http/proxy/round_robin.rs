@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use test_support::http::{Response, ask, connect, get, put, read, request};
 use test_support::proxy::{Configuration, Kind, Proxy};
-use test_support::{eventually, free_address};
+use test_support::{eventually, free_address, wait_until};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, ServerConnection, StreamOwned, crypto};
@@ -28,7 +28,7 @@ fn certs() -> tempfile::TempDir {
 
 fn ready_node(certs: &Path) -> Cluster {
     let cluster = cluster(1, &["--tls", &certs.join("node1").display().to_string()]);
-    eventually("a ready node", || (get(cluster.http(1), "/readyz").status == 200).then_some(()));
+    wait_until("a ready node", || get(cluster.http(1), "/readyz").status == 200);
     cluster
 }
 
