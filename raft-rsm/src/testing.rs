@@ -5,6 +5,10 @@
 //! [`Runtime`](crate::Runtime). Run them on your own implementations. [`while_in_force`], [`to_bytes_in`] and
 //! [`from_bytes_in`] help to test a state machine that has several versions, and [`check_database`] tests a
 //! state machine that has its own database. [`shape_of`] lets a test notice each edit of a stored type.
+//!
+//! The time limits of the suites only end a check that hangs. They leave out the time in which the process stands
+//! still, as on a busy machine. If your own code has timeouts, give them long values in these tests, because a
+//! suite cannot tell such a timeout from a fault.
 
 mod changing_members;
 mod channel;
@@ -15,6 +19,7 @@ mod database;
 pub(crate) mod fakes;
 mod rules;
 pub mod runtime;
+pub(crate) mod steady;
 pub mod storage;
 pub mod streams;
 pub mod transport;

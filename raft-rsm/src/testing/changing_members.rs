@@ -67,6 +67,7 @@ pub(super) fn check(parts: &mut dyn Parts, patience: Duration) {
     nodes.transfer_to(THREE);
     nodes.write_and_compact();
     nodes.write(nodes.forwards);
+    nodes.wait_for_incarnations();
     nodes.stop(TWO);
     nodes.join(TWO);
     nodes.change(&MembershipChange::Remove(ONE));
@@ -140,6 +141,7 @@ impl Nodes<'_> {
     fn start(&mut self, id: NodeId, storage: Arc<dyn Storage>, transport: Arc<dyn Transport>) {
         let mut options = Options::new(id);
         options.core.limits.kept_entries_max = 0;
+        options.request_timeout = options.request_timeout.max(self.patience);
         // Keep packets small, because the transport under test might have a low limit on their size.
         options.snapshot_chunk_bytes = PIECE_BYTES;
         options.core.limits.command_bytes_max = PIECE_BYTES;
@@ -233,6 +235,15 @@ impl Nodes<'_> {
             }
             raft.transfer_leadership(Some(id)).await.map(drop)
         });
+    }
+
+    /// A founder can be replaced only after the leader has recorded its incarnation.
+    fn wait_for_incarnations(&self) {
+        let knows_all = |raft: &Raft<Counter>| {
+            raft.status().configuration.voters().iter().all(|voter| voter.incarnation.is_some())
+        };
+        let are_known = holds_within(self.patience, || self.running.values().all(knows_all));
+        assert!(are_known, "the leader does not record the incarnations of the founders");
     }
 
     fn all_agree(&self) {

@@ -8,6 +8,9 @@ use std::marker::PhantomData;
 use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
 use std::time::Duration;
 
+/// The longest pause of a wait. A stall of the process takes at most this time from the wait's limit.
+pub(super) const PAUSE_MAX: Duration = Duration::from_millis(20);
+
 type Boxed = Box<dyn Any + Send>;
 
 pub(super) struct Sender<T>(mpsc::Sender<Boxed>, PhantomData<fn(T)>);
@@ -35,8 +38,14 @@ impl<T> Clone for Sender<T> {
 }
 
 impl<T> Receiver<T> {
-    pub(super) fn recv_timeout(&self, timeout: Duration) -> Result<T, RecvTimeoutError> {
-        self.0.recv_timeout(timeout).map(self.1)
+    /// Waits in short steps, so that the time in which the process stands still does not count.
+    pub(super) fn recv_timeout(&self, mut left: Duration) -> Result<T, RecvTimeoutError> {
+        loop {
+            match self.0.recv_timeout(left.min(PAUSE_MAX)) {
+                Err(RecvTimeoutError::Timeout) if left > PAUSE_MAX => left -= PAUSE_MAX,
+                result => return result.map(self.1),
+            }
+        }
     }
 
     pub(super) fn try_recv(&self) -> Result<T, TryRecvError> {

@@ -6,17 +6,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raft_core::{Configuration, NodeId, Role};
 
-use crate::runtime::ThreadRuntime;
+use super::rules::{PATIENCE, holds_within};
+use super::steady::SteadyRuntime;
 use crate::storage::MemoryStorage;
 use crate::transport::memory::{MemoryNetwork, MemoryOptions};
 use crate::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status, with_causes};
-
-/// The pause between two checks of a condition.
-const CHECK_EACH: Duration = Duration::from_millis(2);
 
 /// A cluster in one process, with an in-memory network and in-memory disks.
 ///
@@ -36,6 +34,9 @@ const CHECK_EACH: Duration = Duration::from_millis(2);
 /// The nodes run on their own threads and in real time. The methods block the calling thread, and also work
 /// inside an async test on any executor. A method that waits too long panics, and reports the state of each
 /// node. Dropping the cluster stops its nodes. For random faults in simulated time, use `raft-sim`.
+///
+/// The clock of the nodes, the clients and the waits leaves out the time in which the process stands still, as on a
+/// busy machine or in a debugger. So such a stall causes neither a timeout nor an election.
 ///
 /// Once a node has [refused a snapshot](crate::guide::types#a-refused-snapshot), the next method that waits or
 /// returns a node panics, and so does the drop. Call [`Raft::snapshot`] in a test to check your state's types.
@@ -78,7 +79,7 @@ impl<M: StateMachine> TestCluster<M> {
         mut change: impl FnMut(&mut Options),
     ) -> TestCluster<M> {
         assert!(count > 0, "a cluster needs at least one node");
-        let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
+        let runtime: Arc<dyn Runtime> = Arc::new(SteadyRuntime::default());
         let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
         let ids = (1..=count).map(NodeId);
         let node = |id| {
@@ -96,7 +97,7 @@ impl<M: StateMachine> TestCluster<M> {
             network,
             machine: Box::new(machine),
             cut_off: BTreeSet::new(),
-            wait_max: Duration::from_secs(30),
+            wait_max: PATIENCE,
         };
         for id in ids {
             cluster.restart(id);
@@ -128,10 +129,13 @@ impl<M: StateMachine> TestCluster<M> {
         raft
     }
 
-    /// Returns a new client with the default options. The client can reach even the nodes that are cut off.
+    /// Returns a new client, which can reach even the nodes that are cut off. It has the default options, except
+    /// that its deadline is at least as long as a wait ([`TestCluster::set_wait_max`]).
     #[must_use]
     pub fn client(&self) -> Client<M> {
-        Client::new(self.network.connector(), Arc::clone(&self.runtime), ClientOptions::default())
+        let mut options = ClientOptions::default();
+        options.deadline = options.deadline.max(self.wait_max);
+        Client::new(self.network.connector(), Arc::clone(&self.runtime), options)
     }
 
     /// Returns the network, through which a test can inject further faults, such as lost or delayed packets.
@@ -248,30 +252,30 @@ impl<M: StateMachine> TestCluster<M> {
 
     #[track_caller]
     fn wait<T>(&self, what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-        let began_at = Instant::now();
-        loop {
-            let result = check();
-            self.check_snapshots();
-            if let Some(result) = result {
-                return result;
-            }
-            let wait_max = self.wait_max;
-            assert!(
-                began_at.elapsed() < wait_max,
-                "waited {wait_max:?} in vain for {what}: {self:#?}"
-            );
-            thread::park_timeout(CHECK_EACH);
-        }
+        let wait_max = self.wait_max;
+        let mut result = None;
+        holds_within(wait_max, || {
+            result = check();
+            result.is_some() || self.refusal().is_some()
+        });
+        self.check_snapshots();
+        let Some(result) = result else {
+            panic!("waited {wait_max:?} in vain for {what}: {self:#?}")
+        };
+        result
+    }
+
+    fn refusal(&self) -> Option<String> {
+        self.nodes.iter().find_map(|(id, node)| {
+            let refusal = node.raft.as_ref()?.status().snapshot_refusal?;
+            Some(format!("node {id} has refused a snapshot: {refusal}"))
+        })
     }
 
     #[track_caller]
     fn check_snapshots(&self) {
-        for (id, node) in &self.nodes {
-            if let Some(refusal) =
-                node.raft.as_ref().and_then(|raft| raft.status().snapshot_refusal)
-            {
-                panic!("node {id} has refused a snapshot: {refusal}");
-            }
+        if let Some(refusal) = self.refusal() {
+            panic!("{refusal}");
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::channel::channel;
+use super::channel::{PAUSE_MAX, channel};
 
 /// The default time after which a check gives up waiting. It is long enough for a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
@@ -57,15 +57,25 @@ pub(super) fn not_checked(what: &str, remedy: &str) {
 }
 
 /// Waits until other threads have made `is_so` true. Returns false after `patience`.
+///
+/// The process may stand still at any time. So a pause counts only as long as it was meant to be, and one call of
+/// `is_so` uses at most a tenth of the patience.
 pub(super) fn holds_within(patience: Duration, mut is_so: impl FnMut() -> bool) -> bool {
-    let started = Instant::now();
-    while !is_so() {
-        if started.elapsed() >= patience {
+    let mut waited = Duration::ZERO;
+    loop {
+        let called_at = Instant::now();
+        if is_so() {
+            return true;
+        }
+        if waited >= patience {
             return false;
         }
-        thread::sleep(Duration::from_millis(1));
+        waited += called_at.elapsed().min(patience / 10);
+        let pause = (waited / 16).clamp(Duration::from_millis(1), PAUSE_MAX);
+        let paused_at = Instant::now();
+        thread::park_timeout(pause);
+        waited += paused_at.elapsed().min(pause);
     }
-    true
 }
 
 /// Returns the result of `work`, or `None` after `patience`. If `work` hangs, its thread is leaked.

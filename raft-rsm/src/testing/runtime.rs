@@ -15,9 +15,7 @@ use futures::executor::block_on;
 use crate::Runtime;
 use crate::runtime::{WorkLost, blocking};
 use crate::testing::channel::{Receiver, channel};
-
-/// The time after which a check that hangs fails.
-const HANG: Duration = Duration::from_secs(30);
+use crate::testing::rules::PATIENCE;
 
 /// Turns each check of [`crate::testing::runtime`] into a test. The argument is an expression that
 /// creates the runtime, an `Arc<dyn Runtime>`. Each test evaluates it once.
@@ -73,7 +71,7 @@ pub fn a_task_runs_until_it_completes(runtime: Arc<dyn Runtime>) {
     for i in 0..3 {
         assert_eq!(receive(&receiver), i);
     }
-    assert!(receiver.recv_timeout(HANG).is_err(), "the task is dropped once it is complete");
+    assert!(receiver.recv_timeout(PATIENCE).is_err(), "the task is dropped once it is complete");
 }
 
 /// `spawn`: returns at once. A task that waits does not delay other tasks.
@@ -126,12 +124,14 @@ pub fn blocking_work_waits_for_no_other(runtime: Arc<dyn Runtime>) {
         let all = Arc::clone(&all);
         let sender = sender.clone();
         let work = move || {
+            // A slow machine needs long to start all threads. This message shows its progress.
+            sender.send(None);
             all.wait();
-            sender.send(i);
+            sender.send(Some(i));
         };
         runtime.spawn_blocking("work", Box::new(work));
     }
-    let done: BTreeSet<usize> = (0..WORKS).map(|_| receive(&receiver)).collect();
+    let done: BTreeSet<usize> = (0..2 * WORKS).filter_map(|_| receive(&receiver)).collect();
     assert_eq!(done.len(), WORKS);
 }
 
@@ -262,5 +262,5 @@ fn on_task<T: Send + 'static>(
 }
 
 fn receive<T>(receiver: &Receiver<T>) -> T {
-    receiver.recv_timeout(HANG).expect("the runtime did not do it in time")
+    receiver.recv_timeout(PATIENCE).expect("the runtime did not do it in time")
 }

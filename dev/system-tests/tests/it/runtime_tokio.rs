@@ -54,5 +54,5 @@ fn dropped_tokio_runtime_does_not_wait_for_blocking_work() {
     );
     drop(tokio);
     drop(release);
-    finished.recv_timeout(Duration::from_secs(30)).expect("the work goes on");
+    finished.recv_timeout(test_support::TIME_LIMIT).expect("the work goes on");
 }

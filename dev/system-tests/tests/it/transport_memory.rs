@@ -11,6 +11,8 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::transport::Network;
 use raft_rsm::transport::memory::{Faults, MemoryNetwork, MemoryOptions};
 use raft_rsm::transport::{CallError, Connector, Inbox, Packet, Reply, Service, Transport};
+use test_cluster::Ahead;
+use test_support::TIME_LIMIT;
 
 struct Memory {
     runtime: Arc<dyn Runtime>,
@@ -206,20 +208,22 @@ fn partitioned_client_cannot_reach_other_nodes() {
     let error = call(TWO).unwrap_err();
     assert!(matches!(error, CallError::MaybeSent { .. }), "{error}");
     connector.set_reach(None);
-    let call = |to| block_on(connector.call(to, Bytes::from("x"), Duration::from_secs(30)));
+    let call = |to| block_on(connector.call(to, Bytes::from("x"), TIME_LIMIT));
     assert_eq!(call(TWO), Ok(Bytes::from("x")));
 }
 
 #[test]
 fn shutdown_answers_the_calls_in_transit() {
-    let Memory { network, .. } = Memory::new(false);
+    // The shutdown waits only briefly, so the clock must leave out a stall.
+    let runtime = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
+    let network = MemoryNetwork::new(runtime, MemoryOptions::default());
     let delay = Duration::from_millis(5)..Duration::from_millis(6);
     network.set_faults(Faults { delay, ..Faults::none() });
     let node = network.transport(ONE);
     let service = Arc::new(Terms::default());
     node.start(Arc::clone(&service) as _, service);
     let connector = network.connector();
-    let call = || connector.call(ONE, Bytes::from_static(b"x"), Duration::from_secs(60));
+    let call = || connector.call(ONE, Bytes::from_static(b"x"), TIME_LIMIT);
     let (before, (), after) = block_on(futures::future::join3(call(), node.shutdown(), call()));
     assert_eq!(before.unwrap(), "x");
     assert!(matches!(after, Err(CallError::NotSent { .. })), "{after:?}");

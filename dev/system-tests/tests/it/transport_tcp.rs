@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use raft_rsm::raft_core::{Member, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
@@ -11,6 +10,7 @@ use raft_rsm::transport::{
     Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport, Transport,
 };
 use raft_rsm::{Cluster, ClusterId, Identity, Incarnation, Runtime};
+use test_support::TIME_LIMIT;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
@@ -34,9 +34,19 @@ pub(crate) fn cluster<'a>(addresses: impl Iterator<Item = (NodeId, &'a str)>) ->
 pub(crate) fn options(id: NodeId, listen: &str) -> TcpOptions {
     let identity = Identity { cluster: CLUSTER, node: id, incarnation: incarnation(id) };
     let peers = cluster([(id, listen)].into_iter());
-    // If a shutdown hangs, this long timeout makes the test visibly slow.
-    let limits = TcpLimits { shutdown_timeout: Duration::from_secs(120), ..TcpLimits::default() };
-    TcpOptions { identity, listen: listen.to_owned(), advertise: None, peers, limits }
+    TcpOptions { identity, listen: listen.to_owned(), advertise: None, peers, limits: limits() }
+}
+
+/// Returns limits that a slow machine does not reach. If a shutdown hangs, they make the test visibly slow.
+pub(crate) fn limits() -> TcpLimits {
+    TcpLimits {
+        connect_timeout: TIME_LIMIT,
+        handshake_timeout: TIME_LIMIT,
+        write_timeout: TIME_LIMIT,
+        silence_max: TIME_LIMIT,
+        shutdown_timeout: TIME_LIMIT,
+        ..TcpLimits::default()
+    }
 }
 
 pub(crate) fn peers<T>(nodes: &BTreeMap<NodeId, (String, T)>) -> Vec<Member> {
@@ -74,8 +84,7 @@ impl Network for Tcp {
         let nodes = self.nodes.lock().unwrap();
         let nodes = cluster(nodes.iter().map(|(id, (address, _))| (*id, &**address)));
         let cluster = Some(CLUSTER);
-        let limits = TcpLimits::default();
-        TcpConnector::new(nodes, cluster, limits, Arc::clone(&self.runtime))
+        TcpConnector::new(nodes, cluster, limits(), Arc::clone(&self.runtime))
     }
 }
 

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use raft_rsm::raft_core::{Member, NodeId};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::testing::transport::Network;
-use raft_rsm::transport::{Connector, TcpLimits, TokioConnector, TokioTransport, Transport};
+use raft_rsm::transport::{Connector, TokioConnector, TokioTransport, Transport};
 
-use crate::transport_tcp::{CLUSTER, cluster, options, peers};
+use crate::transport_tcp::{CLUSTER, cluster, limits, options, peers};
 use raft_rsm::Runtime;
 
 pub(crate) fn runtime() -> Arc<TokioRuntime> {
@@ -55,8 +55,7 @@ impl Network for Tokio {
         let nodes = self.nodes.lock().unwrap();
         let nodes = cluster(nodes.iter().map(|(id, (address, _))| (*id, &**address)));
         let cluster = Some(CLUSTER);
-        let limits = TcpLimits::default();
-        TokioConnector::new(nodes, cluster, limits, Arc::clone(&self.runtime))
+        TokioConnector::new(nodes, cluster, limits(), Arc::clone(&self.runtime))
     }
 }
 

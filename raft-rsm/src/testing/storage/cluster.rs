@@ -5,14 +5,14 @@ use std::sync::Arc;
 use raft_core::{Configuration, Member, NodeId};
 
 use super::StorageUnderTest;
-use crate::runtime::ThreadRuntime;
 use crate::testing::changing_members::{self, Parts};
 use crate::testing::rules::PATIENCE;
+use crate::testing::steady::SteadyRuntime;
 use crate::transport::memory::{MemoryNetwork, MemoryOptions};
 use crate::{Runtime, Storage, Transport};
 
 pub(super) fn a_cluster_changes_its_members(under_test: &mut dyn StorageUnderTest) {
-    let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
+    let runtime: Arc<dyn Runtime> = Arc::new(SteadyRuntime::default());
     let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
     changing_members::check(&mut WithStorage { under_test, runtime, network }, PATIENCE);
 }

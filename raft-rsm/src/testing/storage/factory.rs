@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use futures::executor::block_on;
 use raft_core::{Configuration, Entry, EntryId, Incarnation, LogIndex, NodeId, Term, Write};
@@ -19,7 +18,7 @@ use super::{
 use crate::runtime::random::hash;
 use crate::storage::data_dir::is_clutter;
 use crate::storage::fs::read_up_to;
-use crate::testing::rules::{broken, holds_within, not_checked};
+use crate::testing::rules::{PATIENCE, broken, holds_within, not_checked};
 use crate::{ClusterId, Identity, Storage};
 
 const NO_STORAGE: &str = "`StorageFactory::open`: returns `None` if there is no storage yet, and then \
@@ -313,7 +312,6 @@ fn change_file(factory: &FactoryUnderTest, path: &Path, change: impl FnOnce(&mut
 /// files with a delay, so the check fails only if every snapshot has left a file.
 pub(super) fn old_and_unfinished_snapshots_leave_no_files(under_test: &mut dyn StorageUnderTest) {
     const SNAPSHOTS: u64 = 16;
-    const REMOVAL_PATIENCE: Duration = Duration::from_secs(3);
     let Some(factory) = factory_for("leftover files", under_test) else { return };
     let mut storage = factory.create(configuration(0));
     load(&*storage);
@@ -321,7 +319,7 @@ pub(super) fn old_and_unfinished_snapshots_leave_no_files(under_test: &mut dyn S
     let mut before = factory.files().len() as u64;
     let mut expect_removal = |factory: &FactoryUnderTest, which: &str| {
         let is_removed =
-            holds_within(REMOVAL_PATIENCE, || (factory.files().len() as u64) < before + SNAPSHOTS);
+            holds_within(PATIENCE, || (factory.files().len() as u64) < before + SNAPSHOTS);
         let files = factory.files();
         assert!(is_removed, "each {which} leaves a file: {files:?}");
         before = files.len() as u64;

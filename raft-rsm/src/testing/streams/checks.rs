@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_core::{Incarnation, Member, NodeId};
 
@@ -218,6 +219,7 @@ pub(super) fn a_refusal_arrives_before_the_end(under_test: &dyn StreamsUnderTest
         let refusal = harness.transfer(calls, len_bytes).write(&accepted);
         // The writer now has the only handle, so it drops the stream directly after its last flush.
         drop(accepted);
+        let refusal = refusal.stalled();
         // Pause before reading, so that a faulty stream that discards its buffers on closing has time to do so.
         std::thread::sleep(2 * STALL);
         refusal.read(&dialled).finish();
@@ -228,6 +230,18 @@ pub(super) fn a_refusal_arrives_before_the_end(under_test: &dyn StreamsUnderTest
 pub(super) fn a_cluster_changes_its_members(under_test: &dyn StreamsUnderTest) {
     let mut parts = OnStreams { under_test, servers: BTreeMap::new() };
     changing_members::check(&mut parts, under_test.patience());
+}
+
+/// Returns timeouts that suit a slow machine, but leave a step enough time to replace a connection.
+fn limits_for(patience: Duration) -> TcpLimits {
+    let timeout = (patience / 3).max(TcpLimits::default().silence_max);
+    TcpLimits {
+        connect_timeout: timeout,
+        handshake_timeout: timeout,
+        write_timeout: timeout,
+        silence_max: timeout,
+        ..TcpLimits::default()
+    }
 }
 
 struct OnStreams<'t> {
@@ -250,7 +264,7 @@ impl Parts for OnStreams<'_> {
             listen: address.clone(),
             advertise: Some(address.clone()),
             peers: Cluster::of([]),
-            limits: TcpLimits::default(),
+            limits: limits_for(self.under_test.patience()),
         };
         let network = Network::Streams(streams, Arc::clone(&runtime));
         let transport = TcpTransport::create(network, options, None, runtime);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, TryRecvError};
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::FutureExt;
@@ -140,7 +140,7 @@ impl Transfer<'_> {
     /// Waits until all tasks have ended, or until they make no progress and `may_stall` accepts this.
     fn wait_until(&mut self, may_stall: impl Fn(&[Task]) -> bool) {
         let Transfer { flow, tasks, harness: Harness { patience, .. } } = self;
-        let mut progressed_at = Instant::now();
+        let mut waited = Duration::ZERO;
         loop {
             let before = flow.progress();
             tasks.retain(|task| match task.result.recv_timeout(STALL) {
@@ -157,12 +157,14 @@ impl Transfer<'_> {
                 return;
             }
             if flow.progress() != before {
-                progressed_at = Instant::now();
+                waited = Duration::ZERO;
             } else if may_stall(tasks) {
                 return;
+            } else {
+                waited += tasks.iter().map(|_| STALL).sum::<Duration>();
             }
             assert!(
-                progressed_at.elapsed() <= *patience,
+                waited <= *patience,
                 "no progress for {patience:?}, so the stream loses bytes, holds them back, blocks its thread, or \
                  does not wake a task; {}",
                 flow.describe()

@@ -1,6 +1,7 @@
 //! The checks of [`Transport`](crate::Transport).
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use raft_core::{Entry, EntryId, Incarnation, LogIndex, Member, Message, NodeId, Term};
 
@@ -10,6 +11,7 @@ use super::{Network, ONE, THREE, TWO, calls};
 use crate::codec::wire::encode_packet;
 use crate::testing::changing_members::{self, Parts};
 use crate::testing::rules::holds_within;
+use crate::transport::Packet;
 use crate::{Runtime, Transport};
 
 pub(super) fn a_packet_of_each_kind_arrives_unchanged(network: &dyn Network) {
@@ -57,13 +59,32 @@ pub(super) fn packets_for_several_nodes_arrive_at_each(network: &dyn Network) {
 }
 
 pub(super) fn sending_never_waits_however_full_the_queue_is(network: &dyn Network) {
+    /// A busy machine delays some calls of a burst, but only a transport that waits delays them all.
+    const WAIT_MIN: Duration = Duration::from_millis(5);
+    const BURST: usize = 100;
     let harness = Harness::new(network);
     harness.shut_down(TWO);
+    let delays_all = |packet: &Packet| {
+        let burst = vec![packet.clone(); BURST];
+        harness.transport(ONE).run("`send`", |one| {
+            let is_delayed = |packet| {
+                let began_at = Instant::now();
+                one.send(packet);
+                began_at.elapsed() >= WAIT_MIN
+            };
+            burst.into_iter().map(is_delayed).filter(|is_delayed| *is_delayed).count() == BURST
+        })
+    };
     // The clones of this packet share its 256 KiB. A transport that encodes and queues all of them,
     // instead of dropping some, would need about 5 GiB.
-    let packet = chunk(256 << 10);
-    let flood = move |one: &dyn Transport| (0..20_000).for_each(|_| one.send(packet.clone()));
-    harness.transport(ONE).run("`send`", flood);
+    let long = chunk(256 << 10);
+    let short = chunk(4 << 10);
+    for _ in 0..200 {
+        // A slow machine may need that time to encode a long packet, but not a short one. The first burst of
+        // short packets takes the rest of the queue.
+        let waits = delays_all(&long) && (delays_all(&short) || delays_all(&short));
+        assert!(!waits, "each of {BURST} calls in a row has taken at least {WAIT_MIN:?}");
+    }
     harness.deliver(vote(ONE, THREE, 1));
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -11,6 +11,7 @@ use raft_core::{Member, NodeId};
 
 use super::{Network, ONE, THREE, TWO};
 use crate::Runtime;
+use crate::codec::packet_codec::packet_bytes;
 use crate::sync::lock;
 use crate::testing::channel::{Receiver, channel};
 use crate::testing::rules::holds_within;
@@ -68,9 +69,13 @@ impl Tasks {
 }
 
 impl OnRuntime {
-    pub(super) fn run(&self, what: &str, call: impl FnOnce(&dyn Transport) + Send + 'static) {
+    pub(super) fn run<T: Send + 'static>(
+        &self,
+        what: &str,
+        call: impl FnOnce(&dyn Transport) -> T + Send + 'static,
+    ) -> T {
         let transport = Arc::clone(&self.inner);
-        self.tasks.result(what, &self.tasks.spawn(async move { call(&*transport) }));
+        self.tasks.result(what, &self.tasks.spawn(async move { call(&*transport) }))
     }
 
     pub(super) fn set_peers(&self, peers: &[Member]) {
@@ -167,9 +172,10 @@ impl Harness {
         assert!(holds_within(patience, is_so), "{otherwise} within {patience:?}");
     }
 
-    /// Returns a deadline that passes only after the check has given up.
+    /// Returns a deadline that passes only after the check has given up. Unlike the patience, a deadline also
+    /// runs while the process stands still.
     pub(super) fn long_deadline(&self) -> Duration {
-        self.tasks.patience.saturating_mul(2)
+        self.tasks.patience.saturating_add(Duration::from_secs(3600))
     }
 
     pub(super) fn begin(
@@ -239,16 +245,18 @@ impl Harness {
         let to = packet.to();
         let mut seen = self.state(to).packets.len();
         let packet = self.send(packet);
-        let mut looks = 0;
+        // Copies of a long packet must not pile up faster than a slow machine handles them.
+        let interval = Duration::from_millis(50 + packet_bytes(&packet) as u64 / 10_000);
+        let mut sent_at = Instant::now();
         self.wait_until(&format!("no packet of node {from} reaches node {to}"), || {
             let arrived = self.state(to).packets[seen..].to_vec();
             seen += arrived.len();
             // The panic message leaves out the packet, which can be megabytes long.
             let was_sent = |packet| lock(&self.sent).contains(packet);
             assert!(arrived.iter().all(was_sent), "a packet has changed on its way to node {to}");
-            looks += 1;
-            if looks % 50 == 0 {
+            if sent_at.elapsed() >= interval {
                 self.transport(from).send(packet.clone());
+                sent_at = Instant::now();
             }
             arrived.contains(&packet)
         });

@@ -5,17 +5,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_rsm::raft_core::Member;
-use raft_rsm::testing::transport::Network;
-use raft_rsm::transport::{Connector, TransportFactory};
+use raft_rsm::testing::transport::{self as suite, Network};
+use raft_rsm::transport::{Connector, Inbox, Packet, Service, TransportFactory};
 use raft_rsm::{ClusterId, Identity, Incarnation, NodeId, Runtime, Transport, block_on};
 
-use super::{SHORT, planted};
+use super::{SHORT, assert_breaks, planted};
 use crate::embedding::hub::{Fault, Hub};
 
 struct Nodes {
     hub: Hub,
     incarnations: Mutex<BTreeMap<NodeId, Incarnation>>,
     patience: Duration,
+    wrap: fn(Arc<dyn Transport>) -> Arc<dyn Transport>,
 }
 
 fn with(fault: Fault) -> Nodes {
@@ -25,7 +26,7 @@ fn with(fault: Fault) -> Nodes {
         Fault::ForwardsAsClient => 6 * SHORT,
         _ => SHORT,
     };
-    Nodes { hub: Hub::new(fault), incarnations: Mutex::default(), patience }
+    Nodes { hub: Hub::new(fault), incarnations: Mutex::default(), patience, wrap: |inner| inner }
 }
 
 impl Network for Nodes {
@@ -36,7 +37,8 @@ impl Network for Nodes {
     fn transport(&self, node: NodeId) -> Arc<dyn Transport> {
         let incarnation = Incarnation(self.hub.runtime.random());
         self.incarnations.lock().unwrap().insert(node, incarnation);
-        block_on(self.hub.listen(Identity { cluster: ClusterId(1), node, incarnation })).unwrap()
+        let identity = Identity { cluster: ClusterId(1), node, incarnation };
+        (self.wrap)(block_on(self.hub.listen(identity)).unwrap())
     }
 
     fn peers(&self) -> Vec<Member> {
@@ -89,4 +91,35 @@ planted! {
     a_node_is_identified_by_its_address: WrongIdentity, "Connector::identify";
     after_a_shutdown_nothing_is_delivered: SendsAfterShutdown, "Transport::shutdown";
     a_cluster_changes_its_members: ForwardsAsClient, "call_from_node";
+}
+
+/// A transport whose `send` waits for a short time only, so that no check hangs.
+struct Hesitant(Arc<dyn Transport>);
+
+#[async_trait::async_trait]
+impl Transport for Hesitant {
+    fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
+        self.0.start(inbox, service);
+    }
+
+    fn set_peers(&self, peers: &[Member]) {
+        self.0.set_peers(peers);
+    }
+
+    fn send(&self, packet: Packet) {
+        std::thread::sleep(Duration::from_millis(5));
+        self.0.send(packet);
+    }
+
+    async fn shutdown(&self) {
+        self.0.shutdown().await;
+    }
+}
+
+#[test]
+fn suite_finds_a_send_that_waits_briefly() {
+    let nodes = Nodes { wrap: |inner| Arc::new(Hesitant(inner)), ..with(Fault::None) };
+    assert_breaks("returns at once", || {
+        suite::sending_never_waits_however_full_the_queue_is(&nodes)
+    });
 }
