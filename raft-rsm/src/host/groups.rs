@@ -273,7 +273,7 @@ impl Groups {
         known_voter: Option<KnownVoter>,
     ) -> Result<Arc<Replica>, GroupError> {
         if self.admit(group, &machine)?.is_none() {
-            if self.parts.log.usage().room_bytes == 0 {
+            if self.parts.log.room_for(1).await == 0 {
                 return Err(
                     self.unavailable("its disk is full; free some space, or choose another host")
                 );

@@ -132,8 +132,20 @@ struct Queue {
     requests: VecDeque<Request>,
     /// Set when the log stops. The queue then accepts no further change.
     is_closed: bool,
-    /// Wakes the log's task when a change arrives.
+    /// The callers of [`SharedLog::room_for`] that wait for the next check. The server limits their number.
+    awaiting_check: Vec<oneshot::Sender<()>>,
+    /// Wakes the log's task when a change or a request for a check arrives.
     waker: Option<Waker>,
+}
+
+impl Queue {
+    fn has_work(&self) -> bool {
+        self.is_closed || !self.requests.is_empty() || self.wants_check()
+    }
+
+    fn wants_check(&self) -> bool {
+        !self.awaiting_check.is_empty()
+    }
 }
 
 #[derive(Copy, Clone, Debug, Default)]
@@ -248,11 +260,12 @@ impl SharedLog {
             // next record at once, without waiting for a replica to queue a change.
             let has_moves = has_written && self.may_free();
             if !has_moves {
-                let requests = poll_fn(|cx| self.poll_requests(cx));
-                within(runtime, check_at.saturating_sub(runtime.now()), requests).await;
+                let work = poll_fn(|cx| self.poll_queue(cx, Queue::has_work));
+                within(runtime, check_at.saturating_sub(runtime.now()), work).await;
             }
             let log = Arc::clone(self);
-            let checks = runtime.now() >= check_at;
+            let awaiting_check = mem::take(&mut lock(&self.queue).awaiting_check);
+            let checks = runtime.now() >= check_at || !awaiting_check.is_empty();
             if checks {
                 check_at = runtime.now().saturating_add(CHECK_EACH);
             }
@@ -260,6 +273,7 @@ impl SharedLog {
             *lock(&self.busy_since) = Some(runtime.now());
             let flushed = blocking(runtime, "write", flush).await;
             *lock(&self.busy_since) = None;
+            awaiting_check.into_iter().for_each(|caller| _ = caller.send(()));
             match flushed {
                 Ok(Flushed::Record) => has_written = true,
                 Ok(Flushed::Nothing) => has_written = false,
@@ -270,7 +284,8 @@ impl SharedLog {
                     if is_closed {
                         return;
                     }
-                    runtime.sleep(WRITE_AGAIN).await;
+                    let is_wanted = poll_fn(|cx| self.poll_queue(cx, Queue::wants_check));
+                    within(runtime, WRITE_AGAIN, is_wanted).await;
                     check_at = Duration::ZERO;
                 }
             }
@@ -309,9 +324,9 @@ impl SharedLog {
         }
     }
 
-    fn poll_requests(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_queue(&self, cx: &mut Context<'_>, is_ready: fn(&Queue) -> bool) -> Poll<()> {
         let mut queue = lock(&self.queue);
-        if queue.is_closed || !queue.requests.is_empty() {
+        if is_ready(&queue) {
             return Poll::Ready(());
         }
         queue.waker = Some(cx.waker().clone());
@@ -377,6 +392,27 @@ impl SharedLog {
 
     pub(crate) fn usage(&self) -> Usage {
         *lock(&self.usage)
+    }
+
+    /// Returns [`Usage::room_bytes`], but measures it again if it is less than `wanted_bytes`. An operator who
+    /// has just freed space must not be refused because of an older measurement.
+    pub(crate) async fn room_for(&self, wanted_bytes: u64) -> u64 {
+        if self.usage().room_bytes < wanted_bytes {
+            let (caller, checked) = oneshot::channel();
+            self.enqueue(|queue| queue.awaiting_check.push(caller));
+            // If the log has stopped, its last measurement stays.
+            let _ = checked.await;
+        }
+        self.usage().room_bytes
+    }
+
+    /// Like [`SharedLog::room_for`], but blocks. The calling thread does the check itself, for the same reason as
+    /// in [`SharedLog::write_now`].
+    fn room_now_for(&self, wanted_bytes: u64) -> u64 {
+        if self.usage().room_bytes < wanted_bytes {
+            self.flush(&mut lock(&self.writer), true);
+        }
+        self.usage().room_bytes
     }
 
     /// Returns how long the current write or check has taken so far. A long time indicates that the disk
@@ -526,16 +562,22 @@ impl SharedLog {
         if_full: IfFull,
     ) -> oneshot::Receiver<Result<(), StorageError>> {
         let (reply, answer) = oneshot::channel();
+        let request = Request { sections, claim: claim.cloned(), if_full, reply };
+        self.enqueue(|queue| queue.requests.push_back(request));
+        answer
+    }
+
+    /// Calls `add` unless the log has stopped, and wakes the log's task.
+    fn enqueue(&self, add: impl FnOnce(&mut Queue)) {
         let mut queue = lock(&self.queue);
         if !queue.is_closed {
-            queue.requests.push_back(Request { sections, claim: claim.cloned(), if_full, reply });
+            add(&mut queue);
         }
         let waker = queue.waker.take();
         drop(queue);
         if let Some(waker) = waker {
             waker.wake();
         }
-        answer
     }
 }
 

@@ -35,6 +35,10 @@ const STATUS_REQUESTS_MAX: usize = 1024;
 /// the client gets an error.
 const CHECK_DISK_EACH: Duration = Duration::from_secs(1);
 
+/// How long the status of a full host waits for a new measurement of the room. A client must get the status
+/// within its `call_timeout`, even if the disk has just begun to hang.
+const MEASURE_WITHIN: Duration = Duration::from_millis(500);
+
 pub(super) struct Server {
     groups: Arc<Groups>,
     /// The number of changes that are in progress or waiting.
@@ -204,7 +208,18 @@ impl Server {
             let replies = std::mem::take(&mut *lock(&waiting));
             replies.into_iter().for_each(|reply| reply.send(answer.clone()));
         };
-        self.groups.parts.lane(GroupId(0)).spawn_blocking("status", Box::new(count));
+        let lane = self.groups.parts.lane(GroupId(0));
+        if self.groups.parts.log.usage().room_bytes > 0 || disk_hangs(&self.groups) {
+            return lane.spawn_blocking("status", Box::new(count));
+        }
+        // A drain moves no group to a host that reports no room, so this report must be current.
+        let groups = Arc::clone(&self.groups);
+        let measure_and_count = async move {
+            let lane = groups.parts.lane(GroupId(0));
+            within(&**lane, MEASURE_WITHIN, groups.parts.log.room_for(1)).await;
+            lane.spawn_blocking("status", Box::new(count));
+        };
+        lane.spawn("status", measure_and_count.boxed());
     }
 
     /// Runs a change to a group in its own task, and answers with its outcome.

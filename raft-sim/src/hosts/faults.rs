@@ -24,9 +24,6 @@ type Fault = (&'static str, fn(&World, NodeId, &mut Random));
 /// others connected.
 const OUTAGES: usize = 5;
 
-/// The time within which a host must notice that its full disk has room again.
-const NOTICES_ROOM_WITHIN: Duration = Duration::from_secs(2);
-
 pub(super) const FAULTS: [Fault; 24] = [
     ("crash", |world, id, random| world.crash(id, any_crash(random))),
     ("shutdown", |world, id, _| world.shut_down(id)),
@@ -236,17 +233,6 @@ impl World {
     pub(super) async fn await_disks(&self) {
         let left = lock(&self.stuck_until).saturating_sub(self.now());
         self.sleep(left).await;
-    }
-
-    /// Waits until all hosts have noticed that their disks are no longer full, because a drain moves no group to a
-    /// host that reports a full disk. Panics if a host is too slow to notice.
-    pub(super) async fn await_room(&self) {
-        let is_full = |id: &&NodeId| self.host(**id).is_some_and(|it| it.status().room_bytes == 0);
-        let have_room = || match self.ids.iter().find(is_full) {
-            Some(id) => Err(format!("host {id} still reports a full disk")),
-            None => Ok(()),
-        };
-        self.until(NOTICES_ROOM_WITHIN, have_room).await;
     }
 
     fn other_than(&self, id: NodeId, random: &mut Random) -> NodeId {

@@ -67,6 +67,13 @@ fn hosts_report_a_new_group_that_has_lost_two_founders() {
     assert!(counts.contains_key("groups that lose their majority during their creation"));
 }
 
+/// In this run, the operator drains a host just after the disk of the only target has been full.
+#[test]
+fn drain_succeeds_just_after_a_full_disk() {
+    let counts = run_groups(Setup::draw(17_002_376), |_| ()).unwrap();
+    assert!(counts.contains_key("drains just after a full disk"));
+}
+
 /// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]

@@ -31,7 +31,11 @@ pub(crate) async fn take(groups: &Groups, group: GroupId, machine: &str, step: U
     let dir = parts.log.groups_dir().join(format!("{EXPORT}for-{group}"));
     let fs = Arc::clone(&parts.fs);
     let folder = dir.clone();
-    let room = parts.log.usage().room_bytes;
+    let wanted_bytes = match step {
+        Upload::Begin { bytes } => bytes.saturating_mul(COPIES),
+        Upload::Folder { .. } | Upload::Chunk { .. } | Upload::Finish => 0,
+    };
+    let room = parts.log.room_for(wanted_bytes).await;
     let is_last = matches!(step, Upload::Finish);
     let restored = if is_last { groups.restore(group, machine, dir).await } else { Ok(()) };
     let work = move || {

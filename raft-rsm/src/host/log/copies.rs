@@ -69,7 +69,8 @@ impl ReplicaStorage {
         let bytes = image_bytes.saturating_add(database_bytes).saturating_add(log_bytes);
         let of_others = self.log.exporting_bytes.fetch_add(bytes, Ordering::Relaxed);
         let _reserved = OnDrop(|| _ = self.log.exporting_bytes.fetch_sub(bytes, Ordering::Relaxed));
-        if bytes.saturating_add(of_others) >= self.log.usage().room_bytes {
+        let wanted_bytes = bytes.saturating_add(of_others).saturating_add(1);
+        if self.log.room_now_for(wanted_bytes) < wanted_bytes {
             let problem = format!(
                 "a backup needs room for {bytes} bytes on the disk of the host; free some space, take \
                  fewer backups at a time, or stop the host and back up its directory"

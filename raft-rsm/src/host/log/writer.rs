@@ -232,7 +232,8 @@ impl Writer {
 
     /// Writes one record, if there is anything to write. After an error, the caller must stop the log.
     pub(super) fn flush(&mut self, log: &SharedLog) -> Result<Flushed, StorageError> {
-        if !self.is_synced {
+        let has_waited_for_marker = self.is_synced;
+        if !has_waited_for_marker {
             self.take_requests(log);
             let step = self.plan_moves(log)?;
             if self.batch.is_empty() && step.is_none() {
@@ -263,6 +264,9 @@ impl Writer {
             self.set_full(log, true);
             log.fail_requests_that_cannot_wait();
             return Ok(Flushed::Full);
+        }
+        if has_waited_for_marker {
+            self.set_full(log, false);
         }
         // Until the marker is durable, a restart could mistake damage to this record for a torn write, and
         // silently remove the record. So the marker is synced at once if the record holds a vote, or if it

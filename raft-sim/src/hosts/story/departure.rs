@@ -100,7 +100,10 @@ impl Story<'_> {
             }
             Kind::Removal => client.place(id, others).await.unwrap(),
             Kind::Drain => {
-                world.await_room().await;
+                let is_full = |id| world.host(id).is_some_and(|it| it.status().room_bytes == 0);
+                if world.ids.iter().copied().any(is_full) {
+                    world.count("drains just after a full disk");
+                }
                 // An error is tolerated here, because a drain cannot move a group that has a voter on every
                 // host.
                 let drained = client.drain(&[leader]).await;

@@ -1,11 +1,16 @@
-//! Disks that stay full.
+//! Full disks.
+
+use std::sync::Arc;
 
 use futures::future::join_all;
 use raft_rsm::NodeId;
-use raft_rsm::host::GroupId;
+use raft_rsm::host::{GroupId, HostClient};
+use raft_rsm::storage::fs::StdFileSystem;
 use raft_sim::hosts::{Setup, World};
 
-use super::traps::{Count, ONE, SECOND, Story, with_groups_in, write};
+use super::traps::{Count, ONE, SECOND, Story, with_groups, with_groups_in, write};
+
+const SPARE: NodeId = NodeId(4);
 
 /// The logs are too short for snapshots, as with the default options.
 fn with_long_logs(groups: u64, story: Story) {
@@ -95,6 +100,60 @@ fn leaders_of_one_host_share_its_room() {
             world.disks[&ONE].set_capacity_bytes(Some(world.disks[&ONE].used_bytes() + 40_000));
             world.sleep(5 * SECOND).await;
             assert!((1..5).contains(&accepted(world, groups, 9000).await));
+        })
+    });
+}
+
+/// Fills the disk of `host`, and frees it as soon as the host has noticed. Returns a client that gives up before
+/// the host's next periodic measurement.
+async fn fill_briefly(world: &World, host: NodeId) -> HostClient {
+    world.disks[&host].set_capacity_bytes(Some(0));
+    let is_full = || (room_bytes(world, host) == 0).then_some(()).ok_or("not full".to_owned());
+    world.until(SECOND, is_full).await;
+    world.disks[&host].set_full(false);
+    world.client_of(&world.ids, 0, SECOND / 5)
+}
+
+#[test]
+fn host_takes_a_replica_as_soon_as_its_disk_has_room() {
+    with_groups(4, 1, |world, groups| {
+        Box::pin(async move {
+            fill_briefly(world, SPARE).await.drain(&[ONE]).await.unwrap();
+            world.assert_only_on(groups[0], &world.ids[1..]);
+            fill_briefly(world, ONE).await.place(groups[0], &world.ids).await.unwrap();
+            fill_briefly(world, ONE).await.create::<Count>(GroupId(7), &[ONE]).await.unwrap();
+        })
+    });
+}
+
+#[test]
+fn host_sends_and_takes_a_backup_as_soon_as_it_has_room() {
+    with_groups(4, 1, |world, groups| {
+        Box::pin(async move {
+            let folder = tempfile::tempdir().unwrap();
+            let backup = folder.path().join("backup");
+            let group = fill_briefly(world, ONE).await.group::<Count>(groups[0]);
+            group.back_up_through_memory(ONE, Arc::new(StdFileSystem), &backup).await.unwrap();
+            let client = fill_briefly(world, SPARE).await;
+            // A simulated host restores only from `World::backups`, so the step after the upload fails.
+            let mut is_uploaded = false;
+            let progress = |sent, all| is_uploaded = sent == all;
+            let result = client.restore(GroupId(7), "count", SPARE, &backup, progress).await;
+            assert!(is_uploaded, "{result:?}");
+        })
+    });
+}
+
+/// A command of the other group still waits for room, so the log has found the disk full by a write.
+#[test]
+fn drain_uses_a_host_whose_writes_have_waited_for_room() {
+    with_groups(4, 2, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            client.place(groups[0], &world.ids[1..]).await.unwrap();
+            world.disks[&SPARE].set_full(true);
+            accepted(world, &groups[..1], 20_000).await;
+            fill_briefly(world, SPARE).await.drain(&[ONE]).await.unwrap();
         })
     });
 }
