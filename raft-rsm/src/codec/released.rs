@@ -23,7 +23,7 @@ use crate::codec::protocol::{
 use crate::codec::wire::encode_packet;
 use crate::deduplication::{SessionId, SessionRequest, TableLimits};
 use crate::error::{MembershipError, SnapshotError, TransferError, Uncertain};
-use crate::status::{Impairment, MigrationTrial, SnapshotRefusal};
+use crate::status::{Impairment, MigrationTrial, Overload, SnapshotRefusal};
 use crate::subscription::Position;
 use crate::transport::net::frame::{self, FrameKind};
 use crate::transport::net::handshake::{
@@ -459,8 +459,8 @@ fn messages_have_the_same_bytes_as_in_release_0_1_3() {
     assert_same_bytes(include_str!("released/0.1.3.txt"), &sections);
 }
 
-#[test]
-fn messages_have_the_same_bytes_as_in_release_0_1_4() {
+/// Returns the status with the fields that release 0.1.4 added.
+fn sixth_status() -> Status {
     let refusal = SnapshotRefusal {
         state_type: "State".to_owned(),
         problem: "problem".to_owned(),
@@ -474,17 +474,40 @@ fn messages_have_the_same_bytes_as_in_release_0_1_4() {
         Impairment::RefusesClients,
         Impairment::Lagging,
     ];
-    let status = Status {
+    Status {
         waits_for: Some("why".to_owned()),
         silent: vec![NodeId(84)],
         snapshot_refusal: Some(Box::new(refusal)),
         impaired: impairments.map(|impairment| (TO, impairment)).into(),
         migration_trial: Some(Box::new(trial)),
         ..fourth_status()
-    };
+    }
+}
+
+#[test]
+fn messages_have_the_same_bytes_as_in_release_0_1_4() {
     let sections = [
-        ("a status", vec![encode_response_in(6, Ok(&status))]),
+        ("a status", vec![encode_response_in(6, Ok(&sixth_status()))]),
         ("the tag of dropped requests", vec![Bytes::from_static(&[frame::DROPPED_TAG])]),
     ];
     assert_same_bytes(include_str!("released/0.1.4.txt"), &sections);
+}
+
+#[test]
+fn messages_have_the_same_bytes_as_in_release_0_1_5() {
+    let requests = vec![
+        encode_machine_request(Kind::Status, 7, &()).unwrap(),
+        encode_request(Kind::Reach, Some(&Member::of_incarnation(TO, Incarnation(9), "b:2")))
+            .unwrap(),
+    ];
+    let [command_time, query_time] = [87, 88].map(|nanos| Some(Duration::from_nanos(nanos)));
+    let status = Status {
+        outvoted: vec![NodeId(85)],
+        replay_differs_at: Some(LogIndex(86)),
+        overload: Some(Box::new(Overload { command_time, query_time })),
+        ..sixth_status()
+    };
+    let responses = vec![encode_response_in(7, Ok(&status)), encode_response(Ok(&true))];
+    let sections = [("requests", requests), ("responses", responses)];
+    assert_same_bytes(include_str!("released/0.1.5.txt"), &sections);
 }

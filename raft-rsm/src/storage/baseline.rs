@@ -199,6 +199,7 @@ impl BaselineFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::released::assert_same_bytes;
     use crate::storage::fs::StdFileSystem;
 
     fn of(incarnation: u64) -> Baseline {
@@ -235,6 +236,28 @@ mod tests {
         ];
         assert_eq!(baseline.encode().unwrap(), parts.concat());
         assert_eq!(Baseline::decode(&parts.concat()), Some(baseline));
+    }
+
+    /// A node of `raft-sqlite`'s example has written these bytes.
+    #[test]
+    fn baseline_has_the_same_bytes_as_in_release_0_1_5() {
+        #[derive(Serialize, Deserialize)]
+        enum Command {
+            Receive { item: String, pieces: u32 },
+            Ship { order: String, lines: Vec<(String, u32)> },
+        }
+
+        let id = |index| EntryId::new(raft_core::Term(2), LogIndex(index));
+        let recorded = |(index, checksum)| Recorded { id: id(index), checksum, is_confirmed: true };
+        let checksums = [(58, 3_942_760_481), (69, 1_708_332_110), (76, 3_513_089_112)];
+        let baseline = Baseline {
+            commands: CommandShapes::of::<Command>(2),
+            state: Some((id(57), StateShapes::default())),
+            checksums: checksums.map(recorded).into(),
+            ..of(3_228_341_363_592_398_653)
+        };
+        let sections = [("a baseline", vec![baseline.encode().unwrap().into()])];
+        assert_same_bytes(include_str!("released/0.1.5.txt"), &sections);
     }
 
     #[test]

@@ -172,3 +172,9 @@ fn host_messages_have_the_same_bytes_as_in_release_0_1_4() {
     ];
     assert_same_bytes(include_str!("released/0.1.4.txt"), &sections);
 }
+
+#[test]
+fn host_messages_have_the_same_bytes_as_in_release_0_1_5() {
+    let concern = postcard::to_allocvec(&Concern::Overloaded).unwrap();
+    assert_same_bytes(include_str!("released/0.1.5.txt"), &[("a concern", vec![concern.into()])]);
+}
