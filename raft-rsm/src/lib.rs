@@ -43,11 +43,7 @@
 //!     let cluster = "1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103";
 //! #   let data = tempfile::tempdir()?;
 //! #   let data = data.path().display();
-//! #   let bind = || std::net::TcpListener::bind("127.0.0.1:0");
-//! #   let free = [bind()?, bind()?, bind()?];
-//! #   let [a, b, c] = free.each_ref().map(|free| free.local_addr());
-//! #   let cluster = format!("1={},2={},3={}", a?, b?, c?);
-//! #   drop(free);
+//! #   let cluster = test_support::free_members(3);
 //!     let cluster: Cluster = cluster.parse()?;
 //!
 //!     let mut nodes = Vec::new();
@@ -60,6 +56,7 @@
 //!     }
 //!
 //!     let client = ConnectOptions::new(&cluster).connect::<Counter>();
+//! #   let client = ConnectOptions::new(&cluster).deadline(test_support::TIME_LIMIT).connect::<Counter>();
 //!     let session = client.session();
 //!     let total = block_on(session.propose(&5))?;
 //!     println!("the counter is {total}");

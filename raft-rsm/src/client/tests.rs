@@ -12,16 +12,15 @@ use raft_core::Configuration;
 use super::*;
 use crate::MembershipChange;
 use crate::codec::protocol::{self, Failure};
-use crate::runtime::ThreadRuntime;
 use crate::sync::lock;
 use crate::testing::fakes::{FnConnector, Hooked, Inline};
+use crate::testing::steady::SteadyRuntime;
 use crate::transport::CallError;
 
 /// The first transmission of the command may have taken effect, although the second one is refused.
 /// TiDB 2.1.7 reported such a command as failed.
 #[test]
 fn refusal_after_lost_answer_returns_maybe() {
-    let runtime = Arc::new(ThreadRuntime::new());
     let is_first = AtomicBool::new(true);
     let connector = Arc::new(FnConnector::answering(&NODES, move |to, _| {
         if is_first.swap(false, Ordering::SeqCst) {
@@ -29,7 +28,7 @@ fn refusal_after_lost_answer_returns_maybe() {
         }
         Ok(protocol::encode_response::<()>(Err(Failure::TooLarge { len: 2, max: 1 })))
     }));
-    let client = Client::<()>::new(connector, runtime, ClientOptions::default());
+    let client = Client::<()>::new(connector, clock(), ClientOptions::default());
     let first = crate::block_on(client.propose_until_answered(&())).unwrap_err();
     assert!(matches!(first, ClientError::Maybe { .. }), "{first}");
     // No answer to this command was lost, so the error is definite.
@@ -174,7 +173,7 @@ fn status() -> Status {
 }
 
 fn client_of(connector: &Arc<Moved>) -> Client<()> {
-    let runtime = Arc::new(ThreadRuntime::new());
+    let runtime = Arc::new(SteadyRuntime::default());
     Client::new(Arc::clone(connector) as _, runtime, ClientOptions::default())
 }
 
@@ -208,8 +207,7 @@ fn parallel_operations_ask_for_members_once() {
 #[test]
 fn operation_after_transfer_starts_at_new_leader() {
     let connector = Arc::new(HandsOver::default());
-    let runtime = Arc::new(ThreadRuntime::new());
-    let client = Client::<()>::new(Arc::clone(&connector) as _, runtime, ClientOptions::default());
+    let client = Client::<()>::new(Arc::clone(&connector) as _, clock(), ClientOptions::default());
     assert_eq!(crate::block_on(client.transfer_leadership(None)), Ok(NodeId(3)));
     crate::block_on(client.propose(&())).unwrap();
     assert_eq!(*lock(&connector.0), [NodeId(1), NodeId(3)]);
@@ -261,9 +259,8 @@ impl Connector for LearnsBeside {
 
 #[test]
 fn running_operation_uses_nodes_learned_by_another() {
-    let runtime = Arc::new(ThreadRuntime::new());
     let options = ClientOptions { deadline: Duration::from_secs(5), ..ClientOptions::default() };
-    let client = Client::<()>::new(Arc::new(LearnsBeside::default()), runtime, options);
+    let client = Client::<()>::new(Arc::new(LearnsBeside::default()), clock(), options);
     crate::block_on(client.propose(&())).unwrap();
 }
 
@@ -570,8 +567,7 @@ impl Connector for Crowded {
 #[test]
 fn client_with_too_many_calls_waits_for_the_same_node() {
     let connector = Arc::new(Crowded::default());
-    let runtime = Arc::new(ThreadRuntime::new());
-    let client = Client::<()>::new(Arc::clone(&connector) as _, runtime, ClientOptions::default());
+    let client = Client::<()>::new(Arc::clone(&connector) as _, clock(), ClientOptions::default());
     client.remember_leader(NodeId(2));
     let result = crate::block_on(client.propose(&()));
     assert_eq!(result, Err(ClientError::TooLarge { len: 2, max: 1 }));

@@ -10,8 +10,8 @@ use crate::codec::protocol::{self, Failure};
 use crate::deduplication::TableLimits;
 use crate::error::ProposeError;
 use crate::replica::sessions::{AnswerKey, Sessions, Turn};
-use crate::runtime::ThreadRuntime;
 use crate::testing::Counter;
+use crate::testing::steady::SteadyRuntime;
 use crate::transport::{CallError, Connector};
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -119,7 +119,7 @@ fn session() -> (Session<Counter>, Arc<Node>) {
         backoff_max: Duration::from_micros(1),
         ..ClientOptions::default()
     };
-    let client = Client::new(Arc::clone(&node) as _, Arc::new(ThreadRuntime::new()), options);
+    let client = Client::new(Arc::clone(&node) as _, Arc::new(SteadyRuntime::default()), options);
     (client.session(), node)
 }
 

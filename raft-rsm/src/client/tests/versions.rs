@@ -12,8 +12,7 @@ fn result_of_new_command(third: fn(NodeId) -> Result<Failure, CallError>) -> Cli
         };
         Ok(protocol::encode_response::<()>(Err(failure)))
     });
-    let runtime = Arc::new(ThreadRuntime::new());
-    let client = Client::<()>::new(Arc::new(connector), runtime, ClientOptions::default());
+    let client = Client::<()>::new(Arc::new(connector), clock(), ClientOptions::default());
     let request = protocol::encode_machine_request(Kind::Propose, 2, &()).unwrap();
     let plan = client.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp);
     let result = client.router.execute(request, plan);

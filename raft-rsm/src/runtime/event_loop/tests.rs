@@ -16,7 +16,7 @@ use super::*;
 use crate::runtime::{ThreadRuntime, yield_now};
 use crate::testing::fakes::Hooked;
 
-const HANG: Duration = Duration::from_secs(30);
+const HANG: Duration = test_support::TIME_LIMIT;
 
 type Socket = Registered<mio::net::TcpStream>;
 

@@ -1,7 +1,7 @@
 //! Connections to a node's port, on all kinds of sockets: foreign protocols, wrong nodes, hung
 //! peers and slow clients.
 
-use std::io::{Read, Write};
+use std::io::{self, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,14 @@ use self::harness::{Answering, Backend, Node, Raw, backend, cluster_of, identity
 use super::frame::{FrameKind, HEADER_BYTES, header};
 use super::handshake::{Dialler, Hello, HelloAnswer, PROTOCOL_VERSION, Refusal};
 use crate::runtime::ThreadRuntime;
+use crate::testing::steady::SteadyRuntime;
 use crate::transport::{CallError, Packet, TcpLimits};
 use crate::{Client, ClientOptions, ClusterId, Incarnation};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const CLUSTER: ClusterId = ClusterId(7);
-const LONG: Duration = Duration::from_secs(30);
+const LONG: Duration = test_support::TIME_LIMIT;
 
 const PEER: Hello = Hello {
     version: PROTOCOL_VERSION,
@@ -285,8 +286,8 @@ fn refused_client_pauses_its_dials(backend: &Backend) {
         let error = block_on(connector.call(ONE, Bytes::from("x"), LONG)).unwrap_err();
         assert!(error.to_string().contains("it is busy"), "{error}");
     }
-    let runtime = Arc::new(ThreadRuntime::new());
-    let client = Client::<()>::new(connector, runtime, ClientOptions::default());
+    let client =
+        Client::<()>::new(connector, Arc::new(SteadyRuntime::default()), ClientOptions::default());
     let error = block_on(client.status(ONE)).unwrap_err();
     assert!(error.to_string().contains("node 1 is busy") && error.is_busy(), "{error}");
     assert_eq!(node.counters().refused_busy, 1);
@@ -372,7 +373,7 @@ fn client_that_reads_no_answers_is_disconnected(backend: &Backend) {
 fn client_learns_of_answers_dropped_at_limit(backend: &Backend) {
     const REQUESTS: u64 = 100;
     const ANSWER_BYTES: usize = 512 << 10;
-    let limits = TcpLimits { answers_bytes_max: 1 << 20, write_timeout: LONG, ..limits() };
+    let limits = TcpLimits { answers_bytes_max: 1 << 20, ..limits() };
     let node = Node::start(backend, ONE, limits);
     node.answer(Answering::Repeat(ANSWER_BYTES));
     let mut client = Raw::accepted(&node, CLIENT);
@@ -483,7 +484,8 @@ fn request_expired_during_dial_is_not_sent(backend: &Backend) {
 
 fn client_gives_up_hung_node(backend: &Backend) {
     let hung = harness::HungPeer::listen(ONE);
-    let limits = TcpLimits { silence_max: Duration::from_millis(100), ..limits() };
+    // The client must write its request within this time, also on a busy machine.
+    let limits = TcpLimits { silence_max: Duration::from_secs(4), ..limits() };
     let connector = backend.connector(cluster_of(&[(ONE, hung.address())]), None, limits);
     let error = block_on(connector.call(ONE, Bytes::from("x"), LONG * 2)).unwrap_err();
     assert!(matches!(error, CallError::MaybeSent { .. }), "{error}");
@@ -554,7 +556,10 @@ fn peer_that_dials_is_dialled_back_at_once(backend: &Backend) {
 }
 
 fn shutdown_closes_all_kinds_of_connections(backend: &Backend) {
-    let node = Node::start(backend, ONE, TcpLimits { requests_inflight_max: 1, ..limits() });
+    // The shutdown waits this long for the answer to the held request.
+    let connect_timeout = Duration::from_secs(1);
+    let limits = TcpLimits { requests_inflight_max: 1, connect_timeout, ..limits() };
+    let node = Node::start(backend, ONE, limits);
     let hung = harness::HungPeer::listen(TWO);
     node.set_peer_addresses(&[(TWO, hung.address()), (NodeId(3), "127.0.0.1:1".to_owned())]);
     wait_until(|| node.counters().connects == 1 && node.counters().failed_dials > 0);
@@ -601,7 +606,9 @@ fn dropped_transport_closes_its_connections(backend: &Backend) {
 fn limits() -> TcpLimits {
     TcpLimits {
         silence_max: LONG * 2,
+        connect_timeout: LONG,
         handshake_timeout: LONG,
+        write_timeout: LONG,
         shutdown_timeout: LONG * 4,
         place_held: LONG,
         ..TcpLimits::default()
@@ -646,16 +653,7 @@ fn refused(node: &Node, hello: Hello) -> Refusal {
 /// Asserts that the node closes this connection. Data that the node wrote before is ignored.
 fn assert_closed(mut stream: TcpStream) {
     stream.set_read_timeout(Some(LONG)).unwrap();
-    let mut buffer = [0; 4096];
-    loop {
-        match stream.read(&mut buffer) {
-            Ok(0) => return,
-            Ok(_) => {}
-            Err(error) => {
-                let kind = error.kind();
-                assert_ne!(kind, std::io::ErrorKind::WouldBlock, "the connection stays open");
-                return;
-            }
-        }
+    if let Err(error) = io::copy(&mut stream, &mut io::sink()) {
+        assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "the connection stays open");
     }
 }

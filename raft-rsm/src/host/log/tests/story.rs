@@ -13,9 +13,10 @@ use raft_core::{
     Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, NodeId, Payload, Restored,
     SnapshotMeta, Term, Vote, Write, WriteId,
 };
+use test_cluster::mix;
 
 use super::super::{Flushed, ReplicaStorage, SharedLog};
-use super::disk::{TestDisk, mix};
+use super::disk::TestDisk;
 use crate::identity::{ClusterId, GroupId, Identity};
 use crate::storage::{Env, FileStorageOptions, MemoryStorage, StorageError, file};
 use crate::sync::lock;

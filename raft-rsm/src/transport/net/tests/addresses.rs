@@ -315,7 +315,7 @@ fn client_stays_with_selected_cluster(backend: &Backend) {
     });
     let nodes = [(ONE, one.address()), (TWO, two.address()), (THREE, left_behind.address())];
     let connector = backend.connector(cluster_of(&nodes), None, limits());
-    let call = |to| block_on(connector.call(to, Bytes::from("hello"), Duration::from_secs(30)));
+    let call = |to| block_on(connector.call(to, Bytes::from("hello"), LONG));
     let is_refused = |call: Result<Bytes, CallError>| matches!(&call, Err(CallError::NotSent { reason, .. }) if reason.contains("this is cluster"));
     assert!(call(THREE).is_ok() && call(ONE).is_ok(), "no cluster is selected yet");
     connector.stay_with(Some(ONE));

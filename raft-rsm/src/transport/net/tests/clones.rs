@@ -44,7 +44,7 @@ fn clone_at_listed_address_gets_no_packets(backend: &Backend) {
 }
 
 fn run_id_that_arrives_late_is_no_clone(backend: &Backend) {
-    let node = Node::start(backend, ONE, TcpLimits { connect_timeout: LONG, ..limits() });
+    let node = Node::start(backend, ONE, limits());
     let _first = Raw::accepted_as(&node, PEER, RunId(1));
     let frames_in = node.counters().frames_in;
     let mut second = Raw::new(&node);

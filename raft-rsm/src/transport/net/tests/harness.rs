@@ -384,7 +384,11 @@ impl Raw {
                 }
             }
             let mut piece = [0; 4096];
-            let got = self.stream.read(&mut piece).unwrap();
+            let got = match self.stream.read(&mut piece) {
+                // A stall of the process interrupts a read that has a timeout.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                got => got.unwrap(),
+            };
             assert_ne!(got, 0, "the node has closed the connection");
             self.decoder.buffer().0.extend_from_slice(&piece[..got]);
         }
