@@ -272,8 +272,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     }
     let connector = OwnConnector::new(None, Arc::clone(&hub));
-    let client: Client<Counter> =
-        Client::new(connector, Arc::clone(&runtime), ClientOptions::default());
+    let mut options = ClientOptions::default();
+    options.deadline = Duration::from_secs(120);
+    let client: Client<Counter> = Client::new(connector, Arc::clone(&runtime), options);
     // A session can repeat a command after a lost answer, and still applies it only once.
     let session = client.session();
     println!("the counter is {}", block_on(session.propose(&1))?);

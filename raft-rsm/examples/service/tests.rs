@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use test_support::{Process, Ran, eventually, free_address, free_members};
+use test_support::{ProcessCluster, Ran, eventually, free_address};
 
 use super::*;
 
@@ -39,39 +39,29 @@ fn service(arguments: &[&str]) -> Command {
     command
 }
 
-struct Node {
-    id: usize,
-    process: Process,
-    health: String,
-}
-
-impl Node {
-    /// Returns the leader that the node reports to a health probe.
-    fn leader(&self) -> Option<usize> {
-        let mut stream = TcpStream::connect(&self.health).ok()?;
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: node\r\n\r\n").ok()?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).ok()?;
-        let leader = answer.trim_end().rsplit_once("the leader is node ")?.1.parse().ok();
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        leader
-    }
+/// Returns the leader that a node reports to a health probe at this address.
+fn leader_at(health: &str) -> Option<usize> {
+    let mut stream = TcpStream::connect(health).ok()?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: node\r\n\r\n").ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).ok()?;
+    let leader = answer.trim_end().rsplit_once("the leader is node ")?.1.parse().ok();
+    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+    leader
 }
 
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn service_survives_a_killed_node_and_ends_gracefully() {
-    let cluster = free_members(3);
+    let nodes = &mut ProcessCluster::new(3);
+    let cluster = nodes.members.clone();
     let probes = [(); 3].map(|()| free_address());
-    let dir = tempfile::tempdir().unwrap();
-    let start = |id: usize, more: &[&str]| {
-        let data = dir.path().join(id.to_string());
-        let health = probes[id - 1].clone();
+    let start = |nodes: &mut ProcessCluster, id: usize, more: &[&str]| {
+        let data = nodes.data(id);
         let id_text = id.to_string();
         let mut arguments = vec!["node", "--id", &id_text, "--cluster", &cluster];
-        arguments.extend(["--data", data.to_str().unwrap(), "--health", &health]);
-        let process = Process::spawn(&mut service(&[&arguments, more].concat()));
-        Node { id, process, health }
+        arguments.extend(["--data", data.to_str().unwrap(), "--health", &probes[id - 1]]);
+        nodes.spawn(id, &mut service(&[&arguments, more].concat()));
     };
     // A client may give up while the nodes elect a leader, so it is started again.
     let call = |arguments: &[&str]| {
@@ -82,23 +72,17 @@ fn service_survives_a_killed_node_and_ends_gracefully() {
         })
     };
 
-    let mut nodes: Vec<_> = (1..=3).map(|id| start(id, &["--init"])).collect();
-    let leader = eventually("a leader", || nodes.iter().find_map(Node::leader));
+    (1..=3).for_each(|id| start(nodes, id, &["--init"]));
+    let leader = eventually("a leader", || probes.iter().find_map(|probe| leader_at(probe)));
     let value = call(&["add", "5"]);
     assert!(value >= 5);
 
-    let position = nodes.iter().position(|node| node.id == leader).unwrap();
-    let killed = nodes.remove(position).process;
-    killed.signal("KILL");
-    assert_eq!(killed.end().code, None);
+    assert!(nodes.node(leader).runs());
+    nodes.kill(leader);
     assert!(call(&["get"]) >= value);
 
-    nodes.push(start(leader, &[]));
-    eventually("the restarted node", || nodes[2].leader());
-    for node in &nodes {
-        node.process.signal("TERM");
-    }
-    for node in &mut nodes {
-        assert_eq!(node.process.wait(), 0, "node {}", node.id);
-    }
+    start(nodes, leader, &[]);
+    eventually("the restarted node", || leader_at(&probes[leader - 1]));
+    (1..=3).for_each(|id| nodes.node(id).signal("TERM"));
+    (1..=3).for_each(|id| assert_eq!(nodes.node(id).wait(), 0, "node {id}"));
 }

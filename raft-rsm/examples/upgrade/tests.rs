@@ -1,18 +1,17 @@
 //! Upgrades three processes while clients of both releases use them.
 
-use std::collections::BTreeMap;
 use std::env;
 use std::fmt::Debug;
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use raft_rsm::testing::shape_of;
 use raft_rsm::{Client, ClientError, ConnectOptions, Status};
-use test_support::{Process, TIME_LIMIT, eventually, free_members};
+use test_support::{ProcessCluster, SetOnDrop, TIME_LIMIT, eventually, wait_until};
 
 use super::*;
 
@@ -30,35 +29,25 @@ fn node_process() {
     }
 }
 
-struct Nodes {
-    cluster: Cluster,
-    processes: BTreeMap<u64, Process>,
-    dir: tempfile::TempDir,
+fn start(nodes: &mut ProcessCluster, release: &str, id: usize, begin: &str) {
+    let dir = nodes.data(id);
+    let arguments =
+        [release, &id.to_string(), &nodes.members, dir.to_str().unwrap(), begin].join("\n");
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.args(["--exact", "tests::node_process", "--nocapture"]);
+    nodes.spawn(id, command.env(ARGUMENTS, arguments));
 }
 
-impl Nodes {
-    fn start(&mut self, release: &str, id: u64, begin: &str) {
-        let dir = self.dir.path().join(id.to_string());
-        let id_text = id.to_string();
-        let cluster = self.cluster.to_string();
-        let arguments = [release, &id_text, &cluster, dir.to_str().unwrap(), begin];
-        let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", "tests::node_process", "--nocapture"]);
-        command.env(ARGUMENTS, arguments.join("\n")).stdin(Stdio::null()).stdout(Stdio::null());
-        self.processes.insert(id, Process::spawn(&mut command));
-    }
-
-    /// Kills a node, and starts it again with another release of the program.
-    fn replace(&mut self, release: &str, id: u64) {
-        let mut process = self.processes.remove(&id).expect("a running node");
-        assert!(process.runs(), "node {id} has stopped by itself");
-        drop(process);
-        self.start(release, id, "again");
-    }
+/// Kills a node, and starts it again with another release of the program.
+fn replace(nodes: &mut ProcessCluster, release: &str, id: usize) {
+    assert!(nodes.node(id).runs(), "node {id} has stopped by itself");
+    nodes.kill(id);
+    start(nodes, release, id, "again");
 }
 
-fn client<M: StateMachine>(cluster: &Cluster) -> Client<M> {
-    ConnectOptions::new(cluster).deadline(TIME_LIMIT).connect()
+fn client<M: StateMachine>(nodes: &ProcessCluster) -> Client<M> {
+    let cluster: Cluster = nodes.members.parse().unwrap();
+    ConnectOptions::new(&cluster).deadline(TIME_LIMIT).call_timeout(TIME_LIMIT).connect()
 }
 
 /// The progress of the clients, which the test waits for.
@@ -72,9 +61,7 @@ impl Progress {
     /// Waits until the clients have got some more responses.
     fn advance(&self) {
         let before = self.acknowledged.load(Ordering::Relaxed);
-        eventually("responses", || {
-            (self.acknowledged.load(Ordering::Relaxed) >= before + 30).then_some(())
-        });
+        wait_until("responses", || self.acknowledged.load(Ordering::Relaxed) >= before + 30);
     }
 }
 
@@ -115,13 +102,12 @@ fn is_not_admitted(error: &ClientError) -> bool {
 
 #[test]
 fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
-    let cluster: Cluster = free_members(3).parse().unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    let mut nodes = Nodes { cluster: cluster.clone(), dir, processes: BTreeMap::new() };
-    let old = client::<v1::Queue>(&cluster);
-    let new = client::<v2::Queue>(&cluster);
-    let status = |id| block_on(new.status(NodeId(id))).ok();
-    (1..=3).for_each(|id| nodes.start("1", id, "anew"));
+    let nodes = &mut ProcessCluster::new(3);
+    let old = client::<v1::Queue>(nodes);
+    let new = client::<v2::Queue>(nodes);
+    let status = |id: usize| block_on(new.status(NodeId(id as u64))).ok();
+    let jobs_at = |id: usize| block_on(new.query_at(NodeId(id as u64), &())).ok();
+    (1..=3).for_each(|id| start(nodes, "1", id, "anew"));
     for id in 1..=3 {
         // A node that was killed before it has created its data could not start again.
         eventually("a started node", || status(id));
@@ -129,11 +115,12 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
     let leader = || (1..=3).filter_map(status).find_map(|status| status.leader);
     let serves = |id| {
         eventually("an entry on the restarted node", || {
-            let first = block_on(new.query_at(NodeId(id), &())).ok()?.len();
+            let first = jobs_at(id)?.len();
             status(id).filter(|status| status.applied.0 > 0 && first > 0)
         })
     };
-    block_on(new.propose(&v2::Command::Add { name: "first".to_owned(), priority: 0 })).unwrap();
+    let session = new.session();
+    block_on(session.propose(&v2::Command::Add { name: "first".to_owned(), priority: 0 })).unwrap();
     let error = block_on(new.propose(&v2::Command::Cancel { id: 1 })).unwrap_err().to_string();
     assert!(
         error.ends_with("of version 2 of the state machine: the node has version 1"),
@@ -142,6 +129,7 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
 
     let progress = Progress::default();
     let (mut added, [high, unknown]) = thread::scope(|scope| {
+        let ends = SetOnDrop(&progress.ends);
         let plain = scope.spawn(|| {
             let add = |number| {
                 let name = format!("old {number}");
@@ -172,11 +160,10 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
         });
 
         // Release 2 comes to two nodes, the leader among them, and is taken back.
-        let first = eventually("a leader", leader);
-        let second = NodeId(first.0 % 3 + 1);
+        let first = usize::try_from(eventually("a leader", leader).0).unwrap();
         for release in ["2", "1"] {
-            for id in [first.0, second.0] {
-                nodes.replace(release, id);
+            for id in [first, first % 3 + 1] {
+                replace(nodes, release, id);
                 let status = serves(id);
                 assert_eq!(status.version_known, release.parse::<u32>().unwrap());
                 assert!(status.version <= 1, "{status:?}");
@@ -185,17 +172,19 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
         }
         // Then all nodes get release 2, which is put in force by itself.
         (1..=3).for_each(|id| {
-            nodes.replace("2", id);
+            replace(nodes, "2", id);
             serves(id);
             progress.advance();
         });
         for id in 1..=3 {
             eventually("version 2", || status(id).filter(|status| status.version == 2));
         }
-        let cancel = || block_on(new.propose(&v2::Command::Cancel { id: u64::MAX })).unwrap();
-        assert_eq!(cancel(), None);
+        assert_eq!(block_on(session.propose(&v2::Command::Cancel { id: u64::MAX })), Ok(None));
+        eventually("a job with a priority", || {
+            jobs_at(1).filter(|jobs| jobs.iter().any(|job| job.priority == 9))
+        });
         progress.advance();
-        progress.ends.store(true, Ordering::Relaxed);
+        drop(ends);
         let added = [plain.join().unwrap(), grown.join().unwrap()].concat().concat();
         (added, high.join().unwrap())
     });
@@ -216,20 +205,16 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
     assert!(pairs.clone().all(|(old, new)| (old.id, &old.name) == (new.id, &new.name)));
     assert_eq!(pairs.count(), jobs.len());
     for id in 1..=3 {
-        eventually("equal replicas", || {
-            (block_on(new.query_at(NodeId(id), &())).ok()? == jobs).then_some(())
-        });
+        wait_until("equal replicas", || jobs_at(id).as_ref() == Some(&jobs));
         let Status { running, diverged, .. } = status(id).unwrap();
         assert_eq!((running, diverged), (true, None), "node {id}");
-    }
-    for (id, process) in &mut nodes.processes {
-        assert!(process.runs(), "node {id} runs");
+        assert!(nodes.node(id).runs(), "node {id} runs");
     }
 
     // A node with release 1 cannot read the log any more, and stops.
-    nodes.replace("1", 1);
-    nodes.processes.remove(&1).unwrap().end();
-    nodes.start("2", 1, "again");
+    replace(nodes, "1", 1);
+    nodes.node(1).wait();
+    start(nodes, "2", 1, "again");
     serves(1);
 }
 
