@@ -158,7 +158,7 @@ async fn operate(session: Session<()>, way: Way) -> Result<(), ClientError> {
     }
 }
 
-/// Describes the operations that have ended between 24 s and 36 s.
+/// Describes the operations that have ended after the first 24 s.
 #[derive(Debug, Default)]
 struct Tally {
     goodput: f64,
@@ -169,14 +169,17 @@ struct Tally {
     mean_refusal: Duration,
 }
 
-/// Offers `load` times the capacity of one node for 36 s.
+/// Offers `load` times the capacity of one node for up to 36 s.
 async fn offer(model: &Shared, way: Way, clients: u64, load: f64) -> Tally {
     let sessions: Vec<_> = (0..clients).map(|number| connect(model, number).session()).collect();
     let cost = lock(model).mean_cost;
+    // Cheap requests are so many that a shorter time gives exact means.
+    let measured = SECOND * if cost < 10 * MS { test_support::short_or_long(3, 12) } else { 12 };
+    let end = 24 * SECOND + measured;
     let start = Instant::now();
     let tally = Arc::new(Mutex::new(Tally::default()));
     let mut operations = tokio::task::JoinSet::new();
-    let times = (0_u32..).map(|it| cost.div_f64(load) * it).take_while(|at| *at < 36 * SECOND);
+    let times = (0_u32..).map(|it| cost.div_f64(load) * it).take_while(|at| *at < end);
     for (at, session) in times.zip(sessions.iter().cycle()) {
         if start.elapsed() < at {
             sleep_until(start + at).await;
@@ -200,7 +203,7 @@ async fn offer(model: &Shared, way: Way, clients: u64, load: f64) -> Tally {
         while operations.try_join_next().transpose().unwrap().is_some() {}
     }
     let mut tally = std::mem::take(&mut *lock(&tally));
-    tally.goodput = (cost * tally.done).as_secs_f64() / 12.0;
+    tally.goodput = (cost * tally.done).div_duration_f64(measured);
     tally.mean_success /= tally.done.max(1);
     tally.mean_refusal /= tally.busy.max(1);
     println!("{way:?}, {clients} clients, cost {cost:?}, load {load}: {tally:.2?}");

@@ -39,7 +39,7 @@ fn small_log(seed: u64) -> (TestDisk, Story) {
 
 #[test]
 fn crash_at_each_file_operation_loses_no_acknowledged_change() {
-    for seed in 0..3 {
+    for seed in test_support::seeds(0..3) {
         let mut operations = 0;
         'crashes: for dies_after in 1.. {
             let disk = TestDisk::new(seed + dies_after);
@@ -130,6 +130,7 @@ fn repair(disk: &TestDisk, host: Host, views: &Views) -> BTreeSet<GroupId> {
 #[test]
 fn flip_of_each_byte_affects_at_most_one_group() {
     let (good, story) = small_log(1);
+    let views = story.views();
     let mut flips = 0;
     let mut repairs = 0;
     for path in segments(&good).into_iter().chain(["/shared/synced".into()]) {
@@ -139,7 +140,7 @@ fn flip_of_each_byte_affects_at_most_one_group() {
             let mut bytes = contents.clone();
             bytes[at] ^= 1 << (at % 8);
             disk.put(&path, &bytes);
-            let affected = repair_all(&disk, Host::open(&disk).unwrap(), &story).len();
+            let affected = repair(&disk, Host::open(&disk).unwrap(), &views).len();
             assert!(affected <= 1, "{} {at}", path.display());
             flips += 1;
             repairs += affected;

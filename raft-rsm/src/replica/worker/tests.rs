@@ -99,7 +99,8 @@ fn use_replicas(run: fn(Worker)) {
 
 #[test]
 fn worker_loses_no_wake_up_in_any_order() {
-    explore(ORDERS, || use_replicas(|worker| block_on(worker.run())));
+    let orders = test_support::short_or_long(ORDERS / 3, ORDERS);
+    explore(orders, || use_replicas(|worker| block_on(worker.run())));
 }
 
 /// A waker that ignores wake-ups from other threads while the worker is polled. This imitates a faulty
