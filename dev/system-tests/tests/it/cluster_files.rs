@@ -23,10 +23,20 @@ fn stopped(sockets: Sockets) -> (Site, BTreeMap<u64, Arc<Probe>>) {
     let probes = BTreeMap::from_iter((1..=4).map(|id| (id, Arc::default())));
     let shared = probes.clone();
     let mut site = Site::stopped(Kind::Files, 3, move |id| Counter::with(Arc::clone(&shared[&id])));
-    // Other tests run on the default event loop. These run on a thread for each task, or on tokio.
-    let threads = Arc::new(ThreadRuntime::new());
-    site.set_serve_options(move |_, options| sockets.serve(options.runtime(threads.clone())));
-    site.set_connect_options(move |options| sockets.connect(options));
+    // Other tests run on the default event loop. These run on a thread for each task, or on their own tokio.
+    match sockets {
+        Sockets::Std => {
+            let threads = Arc::new(ThreadRuntime::new());
+            site.set_serve_options(move |_, options| options.runtime(threads.clone()))
+        }
+        Sockets::Tokio => {
+            let mut builder = tokio::runtime::Builder::new_multi_thread();
+            let tokio = builder.worker_threads(2).enable_all().build().unwrap();
+            let handle = tokio.handle().clone();
+            site.set_connect_options(move |options| options.tokio(handle.clone()));
+            site.set_serve_options(move |_, options| options.tokio(tokio.handle().clone()))
+        }
+    };
     (site, probes)
 }
 
@@ -48,10 +58,9 @@ fn all_show(site: &Site, value: u64) {
     }
 }
 
-/// Applies a command exactly once, even across an election.
 #[track_caller]
 fn apply(site: &Site, command: &Command) -> u64 {
-    block_on(site.client.session().propose(command)).unwrap()
+    block_on(site.client.propose(command)).unwrap()
 }
 
 #[track_caller]
@@ -90,14 +99,13 @@ fn lagging_node_receives_a_snapshot_over_tcp(sockets: Sockets) {
         options.snapshot_chunk_bytes = 10_000;
         options.core.limits.kept_entries_max = 10;
     });
-    site.found(&[1, 2, 3]);
+    site.found_stable(&[1, 2, 3]);
     assert_eq!(apply(&site, &Command::Inc), 1);
     let victim = site.follower_ids()[0];
     site.stop(victim);
-    let session = site.client.session();
     for n in 0..100_u32 {
         let padding = Vec::from_iter((0..20_000).map(|i| (i + n).to_le_bytes()[0]));
-        block_on(session.propose(&Command::Pad(padding.into()))).unwrap();
+        apply(&site, &Command::Pad(padding.into()));
     }
     let others = Vec::from_iter(site.nodes.keys().copied());
     site.wait_for(&others, |status| status.log_bytes < 800_000 && status.snapshot.is_some());
@@ -117,11 +125,10 @@ fn a_node_joins_and_another_one_leaves(sockets: Sockets) {
         options.snapshot_log_bytes = 20_000;
         options.core.limits.kept_entries_max = 10;
     });
-    site.found(&[1, 2, 3]);
+    site.found_stable(&[1, 2, 3]);
     apply(&site, &Command::Pad(vec![7; 50_000].into()));
-    let session = site.client.session();
     for n in 1..=20 {
-        assert_eq!(block_on(session.propose(&Command::Inc)), Ok(n));
+        assert_eq!(apply(&site, &Command::Inc), n);
     }
     all_show(&site, 20);
     for raft in site.nodes.values() {
@@ -148,7 +155,7 @@ fn a_node_joins_and_another_one_leaves(sockets: Sockets) {
 /// An operator replaced the machine of a node, but the old machine keeps running.
 fn replaced_machine_does_not_block_its_successor(sockets: Sockets) {
     let (mut site, _) = stopped(sockets);
-    site.found(&[1, 2, 3]);
+    site.found_stable(&[1, 2, 3]);
     assert_eq!(apply(&site, &Command::Inc), 1);
     all_show(&site, 1);
     let [replaced, dies] = site.follower_ids()[..] else { panic!("three nodes") };

@@ -161,10 +161,11 @@ fn blocked_admission_stops_neither_node_nor_other_clients() {
     let propose = move |blocks| block_on(clients.connect::<BlockingAdmission>().propose(&blocks));
     assert_eq!(propose(false), Ok(()));
     let propose_elsewhere = propose.clone();
-    std::thread::spawn(move || propose_elsewhere(true));
+    let blocked = std::thread::spawn(move || propose_elsewhere(true));
     barrier.wait();
     assert_eq!(propose(false), Ok(()));
     barrier.wait();
+    assert_eq!(blocked.join().unwrap(), Ok(()));
     block_on(raft.shutdown());
 }
 

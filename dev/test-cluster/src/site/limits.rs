@@ -1,5 +1,7 @@
 //! Time limits that no slow machine reaches. They only end a test that hangs.
 
+use std::time::Duration;
+
 use raft_rsm::transport::TcpLimits;
 use raft_rsm::{Addresses, ClientOptions, ConnectOptions, Options, ServeOptions};
 use test_support::TIME_LIMIT;
@@ -22,15 +24,18 @@ pub fn patient(options: ServeOptions) -> ServeOptions {
     options.limits(extend_tcp).options(extend)
 }
 
-/// Returns limits with which no slow machine loses a connection.
+/// Returns limits for a connector that no slow machine makes give up.
 pub fn patient_limits() -> TcpLimits {
     let mut limits = TcpLimits::default();
     extend_tcp(&mut limits);
+    limits.connect_timeout = TIME_LIMIT;
     limits
 }
 
 pub(super) fn extend_tcp(limits: &mut TcpLimits) {
-    limits.connect_timeout = TIME_LIMIT;
+    // A shutdown waits this long for a client that stays. A dial that takes longer is repeated, and a client
+    // raises this limit to its `call_timeout`.
+    limits.connect_timeout = Duration::from_secs(10);
     limits.handshake_timeout = TIME_LIMIT;
     limits.write_timeout = TIME_LIMIT;
     limits.silence_max = TIME_LIMIT;

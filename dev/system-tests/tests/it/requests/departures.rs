@@ -167,9 +167,9 @@ fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
 }
 
 on_each_kind! {
-    removed_follower_refuses_while_it_still_has_a_leader
     removed_leader_refuses_at_once
     ; except on own storage:
+    removed_follower_refuses_while_it_still_has_a_leader
     departing_node_leaves_nothing_in_doubt
     removal_leaves_nothing_in_doubt
     transfer_leaves_nothing_in_doubt

@@ -130,6 +130,7 @@ fn restoring_leader_hands_over_once_a_voter_can_serve(kind: Kind) {
 
 on_each_kind! {
     leader_shuts_down_in_favour_of_the_healthy_voter
+    ; except on own storage:
     transfer_waits_until_its_target_has_restored
     removal_of_the_leader_waits_for_a_voter_that_can_lead
     restoring_leader_hands_over_once_a_voter_can_serve

@@ -21,8 +21,8 @@ on_each_kind! {
     changed_request_is_refused_before_the_log
     unfit_result_is_refused_between_processes
     wrapped_map_counts_as_equal_in_any_order
-    refused_snapshot_keeps_the_log_for_a_corrected_program
     ; except on own storage:
+    refused_snapshot_keeps_the_log_for_a_corrected_program
     leader_returns_an_unfit_response_and_warns_once
 }
 

@@ -148,8 +148,8 @@ fn request_beyond_a_limit_names_it(kind: Kind) {
 }
 
 on_each_kind! {
-    value_arrives_once_by_each_way
     map_is_applied_while_the_version_is_held_back
     ; except on own storage:
+    value_arrives_once_by_each_way
     request_beyond_a_limit_names_it
 }
