@@ -271,7 +271,8 @@ fn restore_ends_watches_and_takes_any_id() {
     let renamed = members.replacen("1=", "7=", 1);
     run(&["backup", "--data", &old, "--to", &backup]).ok();
     cluster.run(&["put", "key", "undone"]).ok();
-    let watcher = Process::start(&mut cluster.command(&["watch", "--from", "1"]));
+    // The watcher notices the restore only after its timeout.
+    let watcher = Process::start(&mut cluster.command(&["watch", "--from", "1", "--timeout", "3"]));
     assert!(watcher.line(1).ends_with("undone"));
 
     cluster.lose(1);

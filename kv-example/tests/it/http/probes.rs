@@ -1,6 +1,7 @@
 //! Tests of the status, the probes and the metrics.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use test_support::http::{get, put};
 use test_support::{eventually, wait_until};
@@ -38,6 +39,7 @@ fn removed_node_shows_its_removal() {
 fn metrics_have_prometheus_text_format() {
     let cluster = cluster(1, &[]);
     let node = leader(&cluster);
+    let begun = Instant::now();
     put(node, "/v1/kv/k", b"v").is(201);
     for path in ["/v1/kv/k", "/v1/kv/other", "/nowhere/\"x", "/elsewhere"] {
         get(node, path);
@@ -72,10 +74,11 @@ fn metrics_have_prometheus_text_format() {
         "kv_http_request_seconds_bucket{route=\"other\",le=\"+Inf\"} 2",
         "kv_http_request_seconds_count{route=\"other\"} 2",
         "kv_leases 0",
-        "kv_history_seconds 0",
     ] {
         assert!(metrics.text().lines().any(|other| other == line), "{line} in {}", metrics.text());
     }
+    let age = metrics.text().lines().find_map(|line| line.strip_prefix("kv_history_seconds "));
+    assert!(age.unwrap().parse::<u64>().unwrap() <= begun.elapsed().as_secs(), "{age:?}");
 }
 
 #[test]

@@ -222,7 +222,7 @@ fn submit_names_job_when_coordinator_is_lost() {
 
 #[test]
 fn worker_keeps_trying_without_coordinator() {
-    let mut worker = start(PROGRAM, &["worker", "--cluster", "1=127.0.0.1:1"]);
+    let mut worker = start(PROGRAM, &["worker", "--cluster", "1=127.0.0.1:1", "--timeout", "1"]);
     worker.hears(|line| line.contains("the coordinator does not answer").then_some(()));
     assert!(worker.runs());
 }
