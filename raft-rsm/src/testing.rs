@@ -7,8 +7,8 @@
 //! state machine that has its own database. [`shape_of`] lets a test notice each edit of a stored type.
 //!
 //! The time limits of the suites only end a check that hangs. They leave out the time in which the process stands
-//! still, as on a busy machine. If your own code has timeouts, give them long values in these tests, because a
-//! suite cannot tell such a timeout from a fault.
+//! still, as on a busy machine. If your own code fails a call or closes a connection after a timeout, make that
+//! timeout long in these tests, because a suite cannot tell it from a fault.
 
 mod changing_members;
 mod channel;

@@ -17,6 +17,7 @@ use raft_core::{Configuration, Incarnation, Member, NodeId, Role};
 
 use super::Counter;
 use super::rules::{ends_within, holds_within};
+use super::steady::SteadyRuntime;
 use crate::storage::MemoryStorage;
 use crate::{
     Consistency, MembershipChange, Options, Raft, Runtime, Storage, Transport, with_causes,
@@ -48,6 +49,8 @@ pub(super) trait Parts {
 
 struct Nodes<'p> {
     parts: &'p mut dyn Parts,
+    /// Without its clock, each stall of the process would end the leader's term, and with it the current step.
+    runtime: Arc<dyn Runtime>,
     patience: Duration,
     running: BTreeMap<NodeId, Raft<Counter>>,
     disks: BTreeMap<NodeId, Arc<MemoryStorage>>,
@@ -58,7 +61,8 @@ struct Nodes<'p> {
 
 pub(super) fn check(parts: &mut dyn Parts, patience: Duration) {
     let (running, disks) = Default::default();
-    let mut nodes = Nodes { parts, patience, running, disks, count: 0, forwards: false };
+    let runtime = Arc::new(SteadyRuntime::over(parts.runtime()));
+    let mut nodes = Nodes { parts, runtime, patience, running, disks, count: 0, forwards: false };
     nodes.found();
     nodes.write_and_compact();
     nodes.join(THREE);
@@ -89,7 +93,7 @@ impl Nodes<'_> {
     }
 
     fn new_disk(&mut self, member: &Member, first: Configuration) -> Arc<dyn Storage> {
-        let drawn = || Incarnation(self.parts.runtime().random());
+        let drawn = || Incarnation(self.runtime.random());
         let disk = MemoryStorage::of_incarnation(member.incarnation.unwrap_or_else(drawn), first);
         let disk = Arc::new(disk);
         self.disks.insert(member.id, Arc::clone(&disk));
@@ -147,7 +151,7 @@ impl Nodes<'_> {
         options.core.limits.command_bytes_max = PIECE_BYTES;
         options.core.limits.message_bytes_max = PIECE_BYTES;
         let start =
-            Raft::start(options, Counter::default(), storage, transport, self.parts.runtime());
+            Raft::start(options, Counter::default(), storage, transport, Arc::clone(&self.runtime));
         let started = block_on(start);
         let raft = started.unwrap_or_else(|error| panic!("node {id}: {}", with_causes(&error)));
         self.running.insert(id, raft);

@@ -16,10 +16,11 @@ const READ_INTERVAL: Duration = Duration::from_millis(50);
 /// The most time that counts between two readings of the clock. It is well below an election timeout.
 const GAP_MAX: Duration = READ_INTERVAL.saturating_mul(2);
 
-/// A [`ThreadRuntime`] with that clock. Nodes may rely on leases only if they all share one such runtime.
-#[derive(Clone, Default)]
+/// Gives that clock to another runtime, by default a [`ThreadRuntime`]. Nodes may rely on leases only if they all
+/// share one such clock.
+#[derive(Clone)]
 pub(crate) struct SteadyRuntime {
-    inner: Arc<ThreadRuntime>,
+    inner: Arc<dyn Runtime>,
     latest: Arc<Mutex<Reading>>,
 }
 
@@ -27,6 +28,18 @@ pub(crate) struct SteadyRuntime {
 struct Reading {
     real: Duration,
     steady: Duration,
+}
+
+impl SteadyRuntime {
+    pub(crate) fn over(inner: Arc<dyn Runtime>) -> SteadyRuntime {
+        SteadyRuntime { inner, latest: Arc::default() }
+    }
+}
+
+impl Default for SteadyRuntime {
+    fn default() -> SteadyRuntime {
+        SteadyRuntime::over(Arc::new(ThreadRuntime::new()))
+    }
 }
 
 impl Runtime for SteadyRuntime {

@@ -43,7 +43,7 @@ pub trait Network {
     /// Returns a client that can reach all three nodes.
     fn connector(&self) -> Arc<dyn Connector>;
 
-    /// Returns how long a check waits for each step before it fails. The default is 30 seconds. The transport's
+    /// Returns how long a check waits for each step before it fails. The default is 30 seconds. The connector's
     /// own timeouts, such as that of a dial, should be at least as long.
     fn patience(&self) -> Duration {
         PATIENCE

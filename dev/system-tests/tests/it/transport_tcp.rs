@@ -34,7 +34,9 @@ pub(crate) fn cluster<'a>(addresses: impl Iterator<Item = (NodeId, &'a str)>) ->
 pub(crate) fn options(id: NodeId, listen: &str) -> TcpOptions {
     let identity = Identity { cluster: CLUSTER, node: id, incarnation: incarnation(id) };
     let peers = cluster([(id, listen)].into_iter());
-    TcpOptions { identity, listen: listen.to_owned(), advertise: None, peers, limits: limits() }
+    // A shutdown waits this long for an open request. A node repeats a dial that times out.
+    let limits = TcpLimits { connect_timeout: TcpLimits::default().connect_timeout, ..limits() };
+    TcpOptions { identity, listen: listen.to_owned(), advertise: None, peers, limits }
 }
 
 /// Returns limits that a slow machine does not reach. If a shutdown hangs, they make the test visibly slow.

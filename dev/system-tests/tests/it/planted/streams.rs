@@ -80,7 +80,12 @@ impl StreamsUnderTest for Servers {
     }
 
     fn patience(&self) -> Duration {
-        if self.fault == Fault::None { Duration::from_secs(30) } else { SHORT }
+        match self.fault {
+            Fault::None => Duration::from_secs(30),
+            // Without the fault, the cluster would elect a leader in this time.
+            Fault::ServerCannotDial => 6 * SHORT,
+            _ => SHORT,
+        }
     }
 }
 
