@@ -38,7 +38,7 @@ pub const GROUP: GroupId = GroupId(1);
 /// Nodes or hosts with real files and sockets. Dropping a site stops them, and deletes their files.
 ///
 /// No slow machine reaches the time limits of a site and of its clients. The exception is the election
-/// timeout, so a test must expect an election at any time, unless it uses [`Site::found_stable`].
+/// timeout of two seconds, so a test must expect an election at any time, unless it uses [`Site::found_stable`].
 ///
 /// A method `set_…` replaces its earlier value, and applies to the next starts.
 pub struct Site<M: StateMachine> {

@@ -6,6 +6,10 @@ use raft_rsm::transport::TcpLimits;
 use raft_rsm::{Addresses, ClientOptions, ConnectOptions, Options, ServeOptions};
 use test_support::TIME_LIMIT;
 
+/// A test may need an election, so this timeout must end. But it is longer than a stop by `.ci/stalls`. Otherwise
+/// each stop would depose the leader, and a slow machine might complete no command between two stops.
+pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Returns the options of a client that no slow machine makes give up.
 pub fn connect_options(addresses: impl Into<Addresses>) -> ConnectOptions {
     ConnectOptions::new(addresses).deadline(TIME_LIMIT).call_timeout(TIME_LIMIT).limits(extend_tcp)

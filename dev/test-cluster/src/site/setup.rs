@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread;
+use std::{mem, thread};
 
 use futures::future::{join, join_all};
 use raft_rsm::host::{Host, HostClient, HostOptions};
@@ -83,11 +83,16 @@ impl Setup {
         let elections = self.elections;
         move |options| {
             limits::extend(options);
+            let usual_timeout =
+                mem::replace(&mut options.core.election_timeout, limits::ELECTION_TIMEOUT);
             change(options);
             let core = &mut options.core;
             match elections {
                 Elections::Normal => {}
-                Elections::OnlyBy(id) if id == core.id.0 => core.check_quorum = false,
+                Elections::OnlyBy(id) if id == core.id.0 => {
+                    core.check_quorum = false;
+                    core.election_timeout = usual_timeout;
+                }
                 Elections::OnlyBy(_) | Elections::Never => core.election_timeout = TIME_LIMIT,
             }
         }

@@ -1,8 +1,11 @@
 //! What an application learns about its cluster.
 
-use futures::StreamExt;
+use std::sync::Arc;
+
+use futures::{FutureExt, StreamExt};
+use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::{MembershipChange, NodeId, Raft, Status, block_on};
-use test_cluster::Elections;
+use test_cluster::{Ahead, Elections};
 use test_support::eventually;
 
 use super::pipes::Pipes;
@@ -11,20 +14,25 @@ use crate::logs::{has_line, record_logs};
 
 /// Returns a site whose node 1 always leads.
 fn led_by_one() -> Site {
-    let mut site = stopped(members(3), on_pipes(&Pipes::default()));
+    // A leader that has stood still counts the silence of its followers anew. On this clock, it never stands still.
+    let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
+    let plug_in = on_pipes(&Pipes::default());
+    let mut site =
+        stopped(members(3), move |id, options| plug_in(id, options).runtime(clock.clone()));
     site.set_elections(Elections::OnlyBy(1)).found(&[1, 2, 3]);
     site.add_at(1);
     site
 }
 
 /// Runs `cause`, and waits for an event with the status that it should bring about.
+#[track_caller]
 fn expect_event(raft: &Raft<Sum>, cause: impl FnOnce(), is_expected: impl Fn(&Status) -> bool) {
     let mut changes = raft.status_changes();
-    block_on(changes.next()).unwrap();
+    let mut event = || changes.next().now_or_never()?;
+    // On a slow machine, a running member may be silent for a while. Its stop would then change nothing.
+    eventually("another status", || event().filter(|status| !is_expected(status)));
     cause();
-    eventually("an event", || {
-        futures::FutureExt::now_or_never(changes.next())?.filter(&is_expected)
-    });
+    eventually("an event", || event().filter(&is_expected));
 }
 
 #[test]
