@@ -3,6 +3,8 @@
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
@@ -58,9 +60,16 @@ impl Site {
 /// The outer error means that there is no response. The inner one is the response of a failed request.
 fn request(port: &str, line: &str) -> io::Result<Result<u64, String>> {
     let mut socket = TcpStream::connect(port)?;
+    socket.write_all(head(port, line).as_bytes())?;
+    response(socket)
+}
+
+fn head(port: &str, line: &str) -> String {
+    format!("{line} HTTP/1.1\r\nHost: {port}\r\nConnection: close\r\n\r\n")
+}
+
+fn response(mut socket: TcpStream) -> io::Result<Result<u64, String>> {
     socket.set_read_timeout(Some(TIME_LIMIT))?;
-    let head = format!("{line} HTTP/1.1\r\nHost: {port}\r\nConnection: close\r\n\r\n");
-    socket.write_all(head.as_bytes())?;
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
     let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -219,14 +228,19 @@ fn shutdown_completes_the_requests_in_progress() {
     site.operate(3, "transfer --to 1");
     let port = site.ports[0].clone();
     eventually("a first command", || request(&port, "POST /add/first").ok()?.ok());
-    [2, 3].into_iter().for_each(|id| site.nodes.node(id).signal("STOP"));
+    // One shell stops the followers and sends the request, because the leader steps down after any delay between these.
+    let socket = TcpStream::connect(&port).unwrap();
+    let [second, third] = [2, 3].map(|id| site.nodes.node(id).id());
+    let script = format!("kill -STOP {second} {third} && printf %s \"$0\"");
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &script, &head(&port, "POST /add/in-progress")]);
+    assert!(shell.stdout(OwnedFd::from(socket.try_clone().unwrap())).status().unwrap().success());
     let log = || fs::read(site.nodes.path("node1/log/00000000000000000001.log")).unwrap();
-    let in_progress = thread::spawn(move || request(&port, "POST /add/in-progress"));
     eventually("the entry", || log().windows(11).position(|bytes| bytes == b"in-progress"));
     site.nodes.node(1).signal("TERM");
     eventually("the closed port", || TcpStream::connect(&site.ports[0]).err());
     [2, 3].into_iter().for_each(|id| site.nodes.node(id).signal("CONT"));
-    assert_eq!(in_progress.join().unwrap().unwrap(), Ok(2));
+    assert_eq!(response(socket).unwrap(), Ok(2));
     assert_eq!(site.nodes.node(1).wait(), 0);
     assert_eq!(site.count_at(2), 2);
 }

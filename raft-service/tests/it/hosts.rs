@@ -19,7 +19,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use crate::http::client::Client;
-use crate::processes::{Programs, Run, exit_after, ready_line, start};
+use crate::processes::{ELECTION_TIMEOUT, Programs, Run, exit_after, ready_line, start};
 
 /// The replicas of this group cannot start. JavaScript's numbers cannot hold its id.
 const BROKEN: u64 = (1 << 60) + 1;
@@ -80,7 +80,7 @@ pub(crate) fn new_hosts(count: usize) -> ProcessCluster {
 pub(crate) fn host_program(hosts: &ProcessCluster, main: &str, line: &str) -> Command {
     let mut command = hosts.own_program(main, line);
     command.env("RAFT_CONFIG", "hosts.toml").env("RAFT_CLUSTER_ID", "00000000000000aa");
-    command.env_remove("RAFT_CLUSTER");
+    command.env_remove("RAFT_CLUSTER").envs([ELECTION_TIMEOUT]);
     command
 }
 

@@ -20,6 +20,9 @@ pub(crate) const RESTORE_SECONDS: &str = "SERVICE_RESTORE_SECONDS";
 /// If this variable is set, the service is a stricter program, which ignores negative commands.
 pub(crate) const STRICT: &str = "SERVICE_IS_STRICT";
 
+/// A busy machine must not cause an election, which would leave a change of the members in doubt.
+pub(crate) const ELECTION_TIMEOUT: (&str, &str) = ("RAFT_ELECTION_TIMEOUT_MS", "2000");
+
 /// The output of the test runner, which precedes that of the service.
 const RUNNER_OUTPUT: &str = "\nrunning 1 test\n";
 
@@ -108,7 +111,9 @@ pub(crate) trait Programs {
     fn raftctl(&self, line: &str) -> Command;
 
     fn node_command(&self, id: usize, options: &str) -> Command {
-        self.service(&format!("node --id {id} --data node{id} {options}"))
+        let mut command = self.service(&format!("node --id {id} --data node{id} {options}"));
+        command.envs([ELECTION_TIMEOUT]);
+        command
     }
 
     /// Kills a node if it runs, and starts it without waiting for it.

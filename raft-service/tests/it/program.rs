@@ -27,10 +27,8 @@ fn one_command_line_founds_grows_and_shrinks_a_cluster() {
     fs::write(site.path("node.toml"), file).unwrap();
     let pod = |site: &ProcessCluster, ordinal: usize, nodes, line: &str| {
         let mut command = site.service(line);
-        command
-            .env("HOSTNAME", format!("kv-{ordinal}"))
-            .env("RAFT_CLUSTER", site.first_members(nodes));
-        command.env("RAFT_CONFIG", "node.toml");
+        command.env("HOSTNAME", format!("kv-{ordinal}")).env("RAFT_CONFIG", "node.toml");
+        command.env("RAFT_CLUSTER", site.first_members(nodes));
         command
     };
     (1..=3).for_each(|id| site.spawn(id, &mut pod(&site, id - 1, 3, "node")));
@@ -173,6 +171,15 @@ fn leader_works_again_after_restart_and_stops_at_a_panic() {
     site.node_command(1, "--fence no/folder").fails(2, "the work of the leader has failed");
 }
 
+/// Waits for a datagram. A call with a time limit would fail if the process were stopped and continued meanwhile.
+#[cfg(target_os = "linux")]
+fn receive(socket: &std::os::unix::net::UnixDatagram) -> Vec<u8> {
+    socket.set_nonblocking(true).unwrap();
+    let mut message = [0; 64];
+    let len = eventually("a notification", || socket.recv(&mut message).ok());
+    message[..len].to_vec()
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn node_notifies_systemd_and_logs_json() {
@@ -187,16 +194,10 @@ fn node_notifies_systemd_and_logs_json() {
     ];
     for (address, name) in sockets {
         let socket = UnixDatagram::bind_addr(&address.unwrap()).unwrap();
-        socket.set_read_timeout(Some(test_support::TIME_LIMIT)).unwrap();
-        let next = || {
-            let mut message = [0; 64];
-            let len = socket.recv(&mut message).unwrap();
-            message[..len].to_vec()
-        };
         let mut command = site.node_command(1, "--log-format json");
         site.spawn(1, command.env("RAFT_AUTO", "1").env("NOTIFY_SOCKET", name));
-        assert_eq!(next(), b"READY=1");
-        assert_eq!((site.node(1).terminate(), next()), (0, b"STOPPING=1".to_vec()));
+        assert_eq!(receive(&socket), b"READY=1");
+        assert_eq!((site.node(1).terminate(), receive(&socket)), (0, b"STOPPING=1".to_vec()));
     }
     let failed = site.node_command(1, "--log-format json --init").run();
     let log = site.node(1).logged() + &failed.stderr;
@@ -212,7 +213,6 @@ fn notification_waits_for_room_in_the_queue_of_systemd() {
 
     let mut site = ProcessCluster::with_directories(1);
     let socket = UnixDatagram::bind(site.path("notify")).unwrap();
-    socket.set_read_timeout(Some(test_support::TIME_LIMIT)).unwrap();
     // One sender alone may fill its own buffer before the queue.
     let fill = || {
         let sender = UnixDatagram::unbound().unwrap();
@@ -223,10 +223,7 @@ fn notification_waits_for_room_in_the_queue_of_systemd() {
     let _senders: Vec<_> = std::iter::from_fn(fill).collect();
     site.spawn(1, site.node_command(1, "--auto").env("NOTIFY_SOCKET", "notify"));
     ready_line(site.node(1));
-    let mut message = [0; 64];
-    while !message.starts_with(b"READY=1") {
-        socket.recv(&mut message).unwrap();
-    }
+    while receive(&socket) != b"READY=1" {}
 }
 
 #[test]

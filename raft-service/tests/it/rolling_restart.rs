@@ -21,9 +21,7 @@ fn rolling_restart_fails_no_request() {
     let mut site = ProcessCluster::with_directories(3);
     let ports = [(); 3].map(|()| free_address());
     let start = |site: &mut ProcessCluster, id: usize, restore_seconds: u64| {
-        // A busy machine must not cause an election.
-        let options = format!("--auto --http {} --election-timeout-ms 2000", ports[id - 1]);
-        let mut command = site.node_command(id, &options);
+        let mut command = site.node_command(id, &format!("--auto --http {}", ports[id - 1]));
         site.spawn(id, command.env(RESTORE_SECONDS, restore_seconds.to_string()));
     };
     let wait_until_safe = |site: &ProcessCluster| {
