@@ -93,7 +93,7 @@ fn add_records_no_forwarded_port() {
 fn transfer_watches_a_leader_whose_followers_it_cannot_ask() {
     let tokio = Runtime::new().unwrap();
     let (_site, [leader, _]) = start(&tokio);
-    let line = format!("transfer --to 1 --timeout 3 --cluster 1={leader}");
+    let line = format!("transfer --to 1 --timeout 1 --cluster 1={leader}");
     let took = eventually("a success with a warning", || {
         let began_at = Instant::now();
         let ran = ProcessCluster::new(0).raftctl(&line).run();
