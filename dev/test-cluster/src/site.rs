@@ -222,7 +222,7 @@ impl<M: StateMachine> Site<M> {
         self.setup.elections = Elections::OnlyBy(first);
         self.found(ids);
         eventually("the transfer", || {
-            let _ = block_on(self.nodes[&first].transfer_leadership(Some(NodeId(second))));
+            let _ = block_on(self.leader().transfer_leadership(Some(NodeId(second))));
             self.nodes[&second].leadership()
         });
         self.setup.elections = Elections::Never;

@@ -18,7 +18,7 @@ pub enum Kind {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Elections {
     Normal,
-    /// Only this replica campaigns. It then leads even while no majority answers.
+    /// Only this replica campaigns. It then leads even while no majority answers, but hands over if a write is slow.
     OnlyBy(u64),
     Never,
 }

@@ -14,7 +14,7 @@ use crate::logs::{has_line, record_logs};
 
 /// Returns a site whose node 1 always leads.
 fn led_by_one() -> Site {
-    // A leader that has stood still counts the silence of its followers anew. On this clock, it never stands still.
+    // A leader hands over if a write takes an election timeout. This clock leaves out a stop of the process.
     let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
     let plug_in = on_pipes(&Pipes::default());
     let mut site =
