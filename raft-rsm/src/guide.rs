@@ -41,6 +41,8 @@ pub mod databases {}
 #[doc = include_str!("guide/hosts")]
 pub mod hosts {}
 
+// `dev/system-tests` runs the doctests of this guide, because they need crates that take long to build.
+#[cfg(not(doctest))]
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/embedding")]
 pub mod embedding {}

@@ -1,4 +1,4 @@
-//! The short and the long form of random tests: see "Short and long runs" in `docs/internals/testing.md`.
+//! The lengths of random tests: see "Short and long runs" in `docs/internals/testing.md`.
 
 use std::ops::Range;
 
@@ -12,8 +12,15 @@ pub fn short_or_long<T>(short: T, long: T) -> T {
     if is_long() { long } else { short }
 }
 
-/// Returns all of these seeds in a long run. A short run gets the first tenth, and at least one.
+/// Returns `full` in `.ci/run`, which sets `FULL_TESTS`, and in a long run. Plain `cargo test` does not
+/// optimise `raft-rsm`, so it gets `quick`.
+pub fn quick_or_full<T>(quick: T, full: T) -> T {
+    if is_long() || crate::is_set("FULL_TESTS") { full } else { quick }
+}
+
+/// Returns all of these seeds in a long run. `.ci/run` gets the first tenth, and plain `cargo test` the
+/// first thirtieth. Each gets at least one.
 pub fn seeds(all: Range<u64>) -> Range<u64> {
-    let tenth = (all.end - all.start).div_ceil(10);
-    short_or_long(all.start..all.start + tenth, all)
+    let count = (all.end - all.start).div_ceil(quick_or_full(30, 10));
+    short_or_long(all.start..all.start + count, all)
 }

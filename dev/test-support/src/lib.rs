@@ -25,7 +25,7 @@ pub use self::chromium::Browser;
 pub use self::cluster::{NodeProcess, ProcessCluster};
 pub use self::dir::{TestDir, copy_dir};
 pub use self::flag::SetOnDrop;
-pub use self::length::{is_long, seeds, short_or_long};
+pub use self::length::{is_long, quick_or_full, seeds, short_or_long};
 pub use self::namespaces::unshare_options;
 pub use self::own_program::act_as_main;
 pub use self::ports::{free_address, free_members, member_list};

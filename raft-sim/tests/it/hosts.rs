@@ -16,7 +16,7 @@ use raft_sim::hosts::{Setup, run_groups, run_seeds};
 
 #[test]
 fn groups_survive_the_first_seeds() {
-    for seed in 0..4 {
+    for seed in 0..test_support::quick_or_full(1, 4) {
         run_groups(Setup::draw(seed), |_| ()).unwrap_or_else(|it| panic!("seed {seed}: {it}"));
     }
 }

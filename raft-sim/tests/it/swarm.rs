@@ -210,7 +210,7 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
 
 #[test]
 fn swarm_of_seeds_320_to_329_has_no_violation() {
-    passes(320..330, Duration::from_secs(15));
+    passes(320..test_support::quick_or_full(322, 330), Duration::from_secs(15));
 }
 
 /// Another program fills the disk for a moment, while a leader with a database writes a snapshot for its
@@ -227,6 +227,7 @@ fn operator_ends_a_verification_that_awaits_a_wiped_voter() {
 
 /// The settings of these runs let a snapshot outlast `request_timeout`, and their leaders depart.
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn departure_is_not_blamed_for_a_slow_snapshot() {
     for seed in [17_003_017, 24_570_460] {
         subject().run(seed, &Bounds::default(), None).unwrap();

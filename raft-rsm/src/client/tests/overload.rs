@@ -174,7 +174,7 @@ async fn offer(model: &Shared, way: Way, clients: u64, load: f64) -> Tally {
     let sessions: Vec<_> = (0..clients).map(|number| connect(model, number).session()).collect();
     let cost = lock(model).mean_cost;
     // Cheap requests are so many that a shorter time gives exact means.
-    let measured = SECOND * if cost < 10 * MS { test_support::short_or_long(3, 12) } else { 12 };
+    let measured = SECOND * if cost < 10 * MS { test_support::quick_or_full(3, 12) } else { 12 };
     let end = 24 * SECOND + measured;
     let start = Instant::now();
     let tally = Arc::new(Mutex::new(Tally::default()));

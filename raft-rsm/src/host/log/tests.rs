@@ -39,7 +39,7 @@ fn small_log(seed: u64) -> (TestDisk, Story) {
 
 #[test]
 fn crash_at_each_file_operation_loses_no_acknowledged_change() {
-    for seed in test_support::seeds(0..3) {
+    for seed in 0..test_support::quick_or_full(1, 3) {
         let mut operations = 0;
         'crashes: for dies_after in 1.. {
             let disk = TestDisk::new(seed + dies_after);

@@ -99,7 +99,7 @@ fn use_replicas(run: fn(Worker)) {
 
 #[test]
 fn worker_loses_no_wake_up_in_any_order() {
-    let orders = test_support::short_or_long(ORDERS / 3, ORDERS);
+    let orders = test_support::quick_or_full(ORDERS / 3, ORDERS);
     explore(orders, || use_replicas(|worker| block_on(worker.run())));
 }
 

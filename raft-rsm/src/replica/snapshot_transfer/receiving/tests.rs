@@ -398,7 +398,7 @@ fn damaged_chunk_is_counted_and_sent_again() {
 /// The network loses, repeats, damages and reorders packets in both directions.
 #[test]
 fn image_arrives_complete_through_a_faulty_network() {
-    for seed in 1..=test_support::short_or_long(20, 100_u64) {
+    for seed in 1..=test_support::quick_or_full(20, 100_u64) {
         let mut state = seed;
         let mut below = move |limit: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
