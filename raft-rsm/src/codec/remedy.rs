@@ -2,7 +2,7 @@
 //!
 //! **Invariant: following a remedy on a running cluster loses no field, and stops no node.** Most corrections
 //! of a type change its bytes, which the log, the snapshots and the checksums of responses depend on. So each
-//! text states its condition. `tests/it/remedies/types.rs` follows the remedies.
+//! text states its condition. `remedies/types.rs` in `dev/system-tests` follows the remedies.
 
 /// For a type that postcard cannot carry.
 pub(crate) const WRAP: &str = "if postcard cannot carry a type, it needs `raft_rsm::SelfDescribing`; in a \

@@ -399,7 +399,10 @@ impl SharedLog {
     pub(crate) async fn room_for(&self, wanted_bytes: u64) -> u64 {
         if self.usage().room_bytes < wanted_bytes {
             let (caller, checked) = oneshot::channel();
-            self.enqueue(|queue| queue.awaiting_check.push(caller));
+            self.enqueue(|queue| {
+                queue.awaiting_check.retain(|caller| !caller.is_canceled());
+                queue.awaiting_check.push(caller);
+            });
             // If the log has stopped, its last measurement stays.
             let _ = checked.await;
         }

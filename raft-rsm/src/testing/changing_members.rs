@@ -49,7 +49,7 @@ pub(super) trait Parts {
 
 struct Nodes<'p> {
     parts: &'p mut dyn Parts,
-    /// Without its clock, each stall of the process would end the leader's term, and with it the current step.
+    /// A [`SteadyRuntime`], because a stall of the process would otherwise end the leader's term.
     runtime: Arc<dyn Runtime>,
     patience: Duration,
     running: BTreeMap<NodeId, Raft<Counter>>,
@@ -183,7 +183,7 @@ impl Nodes<'_> {
                 Either::Left((result, _)) => result.map_err(|error| error.to_string()),
                 Either::Right(_) => Err("a node has stopped".to_owned()),
             };
-            let result = ends_within(self.patience, run).unwrap_or(Err("no answer".to_owned()));
+            let Some(result) = ends_within(self.patience, run) else { panic!("{what}: no answer") };
             result.map_err(|error| problem = error).is_ok()
         });
         assert!(has_succeeded, "{what}: {problem}");

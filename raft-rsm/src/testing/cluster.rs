@@ -129,13 +129,10 @@ impl<M: StateMachine> TestCluster<M> {
         raft
     }
 
-    /// Returns a new client, which can reach even the nodes that are cut off. It has the default options, except
-    /// that its deadline is at least as long as a wait ([`TestCluster::set_wait_max`]).
+    /// Returns a new client with the default options. The client can reach even the nodes that are cut off.
     #[must_use]
     pub fn client(&self) -> Client<M> {
-        let mut options = ClientOptions::default();
-        options.deadline = options.deadline.max(self.wait_max);
-        Client::new(self.network.connector(), Arc::clone(&self.runtime), options)
+        Client::new(self.network.connector(), Arc::clone(&self.runtime), ClientOptions::default())
     }
 
     /// Returns the network, through which a test can inject further faults, such as lost or delayed packets.

@@ -2,12 +2,12 @@
 //! debugger. Otherwise each such stall would end calls, close connections and start elections.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 
 use crate::Runtime;
-use crate::runtime::ThreadRuntime;
+use crate::runtime::{Job, ThreadRuntime};
 use crate::sync::lock;
 
 /// Each sleep reads the clock at least this often.
@@ -16,8 +16,8 @@ const READ_INTERVAL: Duration = Duration::from_millis(50);
 /// The most time that counts between two readings of the clock. It is well below an election timeout.
 const GAP_MAX: Duration = READ_INTERVAL.saturating_mul(2);
 
-/// Gives that clock to another runtime, by default a [`ThreadRuntime`]. Nodes may rely on leases only if they all
-/// share one such clock.
+/// Replaces the clock of another runtime, by default a [`ThreadRuntime`]. Nodes may rely on leases only if they
+/// all share one such clock.
 #[derive(Clone)]
 pub(crate) struct SteadyRuntime {
     inner: Arc<dyn Runtime>,
@@ -51,6 +51,10 @@ impl Runtime for SteadyRuntime {
         self.inner.spawn_blocking(name, work);
     }
 
+    fn spawn_job(&self, job: Job, work: Box<dyn FnOnce() + Send>) {
+        self.inner.spawn_job(job, work);
+    }
+
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let runtime = self.clone();
         let end = self.now().saturating_add(duration);
@@ -71,6 +75,14 @@ impl Runtime for SteadyRuntime {
 
     fn counts_suspension(&self) -> bool {
         self.inner.counts_suspension()
+    }
+
+    fn wall_time(&self) -> SystemTime {
+        self.inner.wall_time()
+    }
+
+    fn has_ended(&self) -> bool {
+        self.inner.has_ended()
     }
 
     fn random(&self) -> u64 {

@@ -59,8 +59,9 @@ impl Readers<'_> {
                 let applied = replica.status().applied;
                 match self.reporting(id, items.next()).await? {
                     Ok(_) => {}
-                    Err(SubscriptionError::Interrupted { .. })
-                        if self.has_awaited_snapshot(id, applied) =>
+                    Err(SubscriptionError::Interrupted { reason })
+                        if reason == QueryError::TimedOut.to_string()
+                            && self.has_awaited_snapshot(id, applied) =>
                     {
                         self.cluster.count(EXCUSED);
                     }

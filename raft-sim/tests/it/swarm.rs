@@ -227,9 +227,8 @@ fn operator_ends_a_verification_that_awaits_a_wiped_voter() {
 
 /// The settings of these runs let a snapshot outlast `request_timeout`, and their leaders depart.
 #[test]
-#[ignore = "it takes long, so .ci/long runs it"]
 fn departure_is_not_blamed_for_a_slow_snapshot() {
-    for seed in [17_003_017, 24_570_460] {
+    for &seed in &[17_003_017, 24_570_460][..test_support::quick_or_full(1, 2)] {
         subject().run(seed, &Bounds::default(), None).unwrap();
     }
 }

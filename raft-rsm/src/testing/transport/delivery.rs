@@ -59,31 +59,31 @@ pub(super) fn packets_for_several_nodes_arrive_at_each(network: &dyn Network) {
 }
 
 pub(super) fn sending_never_waits_however_full_the_queue_is(network: &dyn Network) {
-    /// A busy machine delays some calls of a burst, but only a transport that waits delays them all.
-    const WAIT_MIN: Duration = Duration::from_millis(5);
-    const BURST: usize = 100;
     let harness = Harness::new(network);
     harness.shut_down(TWO);
-    let delays_all = |packet: &Packet| {
-        let burst = vec![packet.clone(); BURST];
-        harness.transport(ONE).run("`send`", |one| {
-            let is_delayed = |packet| {
+    let patience = network.patience();
+    // Returns the time of 100 calls. The process may stand still during a call, so each counts only in part.
+    let send_burst = |packet: &Packet| {
+        let burst = vec![packet.clone(); 100];
+        harness.transport(ONE).run("`send`", move |one| {
+            let send = |packet| {
                 let began_at = Instant::now();
                 one.send(packet);
-                began_at.elapsed() >= WAIT_MIN
+                began_at.elapsed().min(patience / 100)
             };
-            burst.into_iter().map(is_delayed).filter(|is_delayed| *is_delayed).count() == BURST
+            burst.into_iter().map(send).sum::<Duration>()
         })
     };
     // The clones of this packet share its 256 KiB. A transport that encodes and queues all of them,
     // instead of dropping some, would need about 5 GiB.
     let long = chunk(256 << 10);
-    let short = chunk(4 << 10);
+    let short = chunk(1 << 10);
+    let mut waited = Duration::ZERO;
     for _ in 0..200 {
-        // A slow machine may need that time to encode a long packet, but not a short one. The first burst of
-        // short packets takes the rest of the queue.
-        let waits = delays_all(&long) && (delays_all(&short) || delays_all(&short));
-        assert!(!waits, "each of {BURST} calls in a row has taken at least {WAIT_MIN:?}");
+        // A slow machine needs much time to encode the long packets, so only the short ones are timed.
+        send_burst(&long);
+        waited += send_burst(&short);
+        assert!(waited <= patience, "the calls for short packets have taken {waited:?} in all");
     }
     harness.deliver(vote(ONE, THREE, 1));
 }

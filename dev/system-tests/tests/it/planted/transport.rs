@@ -1,6 +1,8 @@
 //! The rules of `Transport` and `Connector`. `embedding/hub.rs` has the faults.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -93,8 +95,8 @@ planted! {
     a_cluster_changes_its_members: ForwardsAsClient, "call_from_node";
 }
 
-/// A transport whose `send` waits for a short time only, so that no check hangs.
-struct Hesitant(Arc<dyn Transport>);
+/// A transport whose `send` waits only now and then, and so briefly that no check hangs.
+struct Hesitant(Arc<dyn Transport>, AtomicUsize);
 
 #[async_trait::async_trait]
 impl Transport for Hesitant {
@@ -107,7 +109,9 @@ impl Transport for Hesitant {
     }
 
     fn send(&self, packet: Packet) {
-        std::thread::sleep(Duration::from_millis(5));
+        if self.1.fetch_add(1, Relaxed).is_multiple_of(50) {
+            std::thread::sleep(Duration::from_millis(5));
+        }
         self.0.send(packet);
     }
 
@@ -118,7 +122,11 @@ impl Transport for Hesitant {
 
 #[test]
 fn suite_finds_a_send_that_waits_briefly() {
-    let nodes = Nodes { wrap: |inner| Arc::new(Hesitant(inner)), ..with(Fault::None) };
+    let nodes = Nodes {
+        wrap: |inner| Arc::new(Hesitant(inner, 0.into())),
+        patience: SHORT,
+        ..with(Fault::None)
+    };
     assert_breaks("returns at once", || {
         suite::sending_never_waits_however_full_the_queue_is(&nodes)
     });

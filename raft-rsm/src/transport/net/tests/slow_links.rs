@@ -66,14 +66,15 @@ fn write_continues_while_the_peer_sends_keep_alives(backend: &Backend) {
     node.set_peer_addresses(&[(TWO, peer.address())]);
     wait_until(|| node.counters().connects == 1);
     // A timeout is right if the machine stalls between two frames of the peer.
+    let silence_max = write_timeout * 3 / 4;
     let mut was_silent = false;
     let mut sent_at = Instant::now();
     (0..100).for_each(|_| node.send(chunk(ONE, TWO, 256 << 10)));
     for _ in 0..200 {
         peer.send_keep_alive();
         sleep(write_timeout / 50);
-        was_silent |= replace(&mut sent_at, Instant::now()).elapsed() > write_timeout / 4;
+        was_silent |= replace(&mut sent_at, Instant::now()).elapsed() > silence_max;
     }
-    assert!(node.disconnected().is_empty() || was_silent || sent_at.elapsed() > write_timeout / 4);
+    assert!(node.disconnected().is_empty() || was_silent || sent_at.elapsed() > silence_max);
     wait_until(|| node.disconnected().contains(&TWO));
 }
