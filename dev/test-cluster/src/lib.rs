@@ -18,14 +18,17 @@ mod ahead;
 mod counter;
 mod flaky;
 mod inline;
+mod lossy;
 mod memory;
 pub mod simulated;
 mod site;
+mod snapshots;
 
 pub use self::ahead::Ahead;
 pub use self::counter::{Command, Counter, Probe, Seen};
 pub use self::flaky::{Flaky, Hang};
 pub use self::inline::{InlineRuntime, mix};
+pub use self::lossy::{Loses, Lossy};
 pub use self::memory::{
     ELECTION_TIMEOUT, HEARTBEAT_INTERVAL, LONG_ELECTION_TIMEOUT, MemoryCluster, Replica,
     slow_to_elect,

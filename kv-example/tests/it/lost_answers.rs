@@ -2,61 +2,19 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use kv_example::clerk::{Clerk, DeleteError, PutError};
 use kv_example::connect::within;
 use kv_example::store::Version;
 use raft_rsm::Client;
-use raft_rsm::raft_core::NodeId;
 use raft_rsm::runtime::TokioRuntime;
-use raft_rsm::transport::{CallError, Connector, TcpLimits, TokioConnector};
-use raft_rsm::wire::{Request, read_request};
+use raft_rsm::transport::{TcpLimits, TokioConnector};
+use test_cluster::{Loses, Lossy};
 use test_support::TIME_LIMIT;
 
 use crate::process::start_cluster;
-
-/// A connector that loses the next `answers_to_lose` answers. The node has already carried out the
-/// calls.
-struct Lossy {
-    inner: Arc<TokioConnector>,
-    answers_to_lose: AtomicUsize,
-    /// The number of calls so far, without those that ask for the members.
-    calls: AtomicUsize,
-}
-
-#[async_trait]
-impl Connector for Lossy {
-    async fn call(
-        &self,
-        to: NodeId,
-        request: Bytes,
-        deadline: Duration,
-    ) -> Result<Bytes, CallError> {
-        // The client also asks for the members of the cluster. These calls are not counted, and
-        // their answers are never lost.
-        let is_of_the_test = read_request(&request) != Some(Request::Status);
-        let answer = self.inner.call(to, request, deadline).await?;
-        if !is_of_the_test {
-            return Ok(answer);
-        }
-        self.calls.fetch_add(1, Ordering::SeqCst);
-        let lose = self
-            .answers_to_lose
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
-        match lose {
-            Ok(_) => Err(CallError::MaybeSent { to, reason: "it was lost".to_owned() }),
-            Err(_) => Ok(answer),
-        }
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.inner.nodes()
-    }
-}
 
 fn with_lossy_clerk<F: Future<Output = ()>>(test: impl FnOnce(Clerk, Arc<Lossy>) -> F) {
     let cluster = start_cluster(1, &[]);
@@ -67,9 +25,7 @@ fn with_lossy_clerk<F: Future<Output = ()>>(test: impl FnOnce(Clerk, Arc<Lossy>)
         let runtime = Arc::new(TokioRuntime::current().unwrap());
         let members = cluster.members.parse().unwrap();
         let inner = TokioConnector::new(members, None, TcpLimits::default(), Arc::clone(&runtime));
-        let answers_to_lose = AtomicUsize::new(0);
-        let calls = AtomicUsize::new(0);
-        let lossy = Arc::new(Lossy { inner, answers_to_lose, calls });
+        let lossy = Lossy::new(inner, Loses::AnyAnswer);
         // A call that times out would be a further lost answer.
         let mut options = within(TIME_LIMIT);
         options.call_timeout = TIME_LIMIT / 2;

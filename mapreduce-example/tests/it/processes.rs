@@ -75,6 +75,23 @@ impl Folder {
         self.dir.path().join("out").display().to_string()
     }
 
+    /// Returns the command `run` of `program`, for a job with the inputs and the output of this folder.
+    fn command(&self, program: &str, job: &str, more: &[&str]) -> Command {
+        let args = ["run", "--job", job, "--input", &self.pattern(), "--output", &self.output()];
+        test_support::client_command(program, &[&args[..], more].concat())
+    }
+
+    fn run(&self, job: &str, more: &[&str]) -> Ran {
+        Process::start(&mut self.command(PROGRAM, job, more)).end()
+    }
+
+    /// Starts the job `clumsy`, which misbehaves as `how` says.
+    fn start_clumsy(&self, how: &str, more: &[&str]) -> Process {
+        Process::start(
+            self.command(OWN_JOBS, "clumsy", more).args(["--arg", &format!("how={how}")]),
+        )
+    }
+
     /// Returns the lines that the job must produce, sorted by their bytes.
     fn expected(&self, job: &str, arguments: &[(&str, &str)]) -> Vec<String> {
         let mut lines = self.in_order(job, arguments);

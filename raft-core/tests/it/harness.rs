@@ -9,8 +9,8 @@ mod replica;
 use std::time::Duration;
 
 use raft_core::{
-    AppendOutcome, Configuration, Entry, EntryId, Envelope, Incarnation, LogIndex, Member, Message,
-    NodeId, Payload, SnapshotMeta, Term, Vote, testing,
+    AppendOutcome, Configuration, Entry, EntryId, Envelope, Incarnation, Limits, LogIndex, Member,
+    Message, NodeId, Options, Payload, SnapshotMeta, Term, Vote, testing,
 };
 
 pub(crate) use self::cluster::Cluster;
@@ -30,6 +30,18 @@ pub(crate) fn led_by_s1(count: u64) -> testing::Cluster {
     assert!(cluster.elect(S1));
     cluster.deliver(|_| true);
     cluster
+}
+
+/// The options of node 1, with changed limits.
+pub(crate) fn with_limits(change: impl Fn(&mut Limits)) -> Options {
+    let mut options = Options::new(S1);
+    change(&mut options.limits);
+    options
+}
+
+/// The options of node 1, which campaigns without asking first.
+pub(crate) fn no_pre_vote() -> Options {
+    Options { pre_vote: false, ..Options::new(S1) }
 }
 
 pub(crate) fn ms(milliseconds: u64) -> Duration {

@@ -53,8 +53,7 @@ impl Replica {
 
     /// Replica 1, a candidate of term 1 in this configuration. Its vote for itself is durable.
     pub(crate) fn candidate_in(text: &str) -> Replica {
-        let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
-        let mut replica = Replica::start(options, Disk::empty(configuration(text)));
+        let mut replica = Replica::start(no_pre_vote(), Disk::empty(configuration(text)));
         replica.time_out();
         replica.persist_all();
         replica

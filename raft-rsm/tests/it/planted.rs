@@ -2,32 +2,8 @@
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "each place knows only its own faults")]
 
+mod rules;
 mod storage;
 mod storage_files;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
-/// Defines a test for each check. With this fault, the check must fail, and quote these words of its rule.
-macro_rules! planted {
-    ($suite:ident, $with:expr; $($check:ident: $fault:ident, $words:literal;)*) => {
-        mod with_fault {
-            use super::*;
-            $(
-                #[test]
-                fn $check() {
-                    let check = || raft_rsm::testing::$suite::$check(&mut $with(Fault::$fault));
-                    crate::planted::assert_breaks($words, check);
-                }
-            )*
-        }
-    };
-}
-
-use planted;
-
-fn assert_breaks(words: &str, check: impl FnOnce()) {
-    let panic = catch_unwind(AssertUnwindSafe(check)).expect_err("the check has missed the fault");
-    let text = panic.downcast_ref::<String>().unwrap();
-    let (rule, _) = text.split_once("\nfound: ").unwrap();
-    assert!(rule.starts_with("this rule is broken:") && rule.contains(words), "{text}");
-}
+use self::rules::{assert_breaks, planted};

@@ -15,7 +15,7 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions, Storage};
 use raft_rsm::testing::storage::StorageUnderTest;
 
 use crate::storage_disk::TestDisk;
-use crate::storage_stand::{InlineRuntime, create, options};
+use crate::storage_stand::{InlineRuntime, create, create_files, open_files, options};
 
 struct Disk {
     _dir: tempfile::TempDir,
@@ -32,16 +32,11 @@ fn disk(segment_bytes: u64) -> Disk {
 
 impl StorageUnderTest for Disk {
     fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
-        let fs = Arc::new(StdFileSystem);
-        let runtime = Arc::new(InlineRuntime::default());
-        let create = FileStorage::create(self.options.clone(), configuration, fs, runtime);
-        Arc::new(block_on(create).unwrap())
+        Arc::new(create_files(self.options.clone(), configuration).unwrap())
     }
 
     fn crash(&mut self) -> Arc<dyn Storage> {
-        let fs = Arc::new(StdFileSystem);
-        let runtime = Arc::new(InlineRuntime::default());
-        Arc::new(block_on(FileStorage::open(self.options.clone(), fs, runtime)).unwrap())
+        Arc::new(open_files(self.options.clone()).unwrap())
     }
 
     fn remove_data(&mut self) -> bool {

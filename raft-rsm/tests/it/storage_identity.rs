@@ -2,31 +2,20 @@
 //! with an explanation.
 
 use std::path::Path;
-use std::sync::Arc;
 
-use futures::executor::block_on;
 use raft_rsm::raft_core::{Configuration, EntryId, LogIndex, NodeId, SnapshotMeta, Term};
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 use raft_rsm::{ClusterId, Storage};
 
-use crate::storage_stand::InlineRuntime;
+use crate::storage_stand::{create_files, open_files};
 
 fn options(dir: &Path) -> FileStorageOptions {
     FileStorageOptions::new(dir, ClusterId(7), NodeId(1))
 }
 
 fn create(options: FileStorageOptions) -> Result<FileStorage, StorageError> {
-    let first = Configuration::new([NodeId(1)], []);
-    let fs = Arc::new(StdFileSystem);
-    let runtime = Arc::new(InlineRuntime::default());
-    block_on(FileStorage::create(options, first, fs, runtime))
-}
-
-fn open(options: FileStorageOptions) -> Result<FileStorage, StorageError> {
-    let fs = Arc::new(StdFileSystem);
-    let runtime = Arc::new(InlineRuntime::default());
-    block_on(FileStorage::open(options, fs, runtime))
+    create_files(options, Configuration::new([NodeId(1)], []))
 }
 
 /// Whether the start was refused because another node uses the directory `place`.
@@ -49,10 +38,10 @@ fn refused(result: Result<FileStorage, StorageError>, place: &Path) -> String {
 fn open_refuses_an_absent_or_empty_directory() {
     let dir = tempfile::tempdir().unwrap();
     let absent = dir.path().join("absent");
-    let sentence = refused(open(options(&absent)), &absent);
+    let sentence = refused(open_files(options(&absent)), &absent);
     assert!(sentence.contains("no data of a node"), "{sentence}");
     assert!(!absent.exists());
-    refused(open(options(dir.path())), dir.path());
+    refused(open_files(options(dir.path())), dir.path());
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }
 
@@ -62,7 +51,7 @@ fn create_refuses_a_directory_with_other_files() {
     std::fs::write(dir.path().join("thesis.tex"), "years of work").unwrap();
     let sentence = refused(create(options(dir.path())), dir.path());
     assert!(sentence.contains("thesis.tex"), "{sentence}");
-    let sentence = refused(open(options(dir.path())), dir.path());
+    let sentence = refused(open_files(options(dir.path())), dir.path());
     assert!(sentence.contains("not a data directory"), "{sentence}");
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
 }
@@ -75,10 +64,10 @@ fn create_ignores_files_of_systems_and_file_managers() {
     for name in [".DS_Store", ".bashrc", "Desktop.ini"] {
         std::fs::write(dir.path().join(name), "").unwrap();
     }
-    let sentence = refused(open(options(dir.path())), dir.path());
+    let sentence = refused(open_files(options(dir.path())), dir.path());
     assert!(sentence.contains("no data of a node"), "{sentence}");
     drop(create(options(dir.path())).unwrap());
-    open(options(dir.path())).unwrap();
+    open_files(options(dir.path())).unwrap();
 }
 
 /// `/proc` stands for the file systems that cannot sync a directory.
@@ -97,7 +86,7 @@ fn a_data_directory_is_created_once() {
     let identity = create(options(dir.path())).unwrap().identity();
     let sentence = refused(create(options(dir.path())), dir.path());
     assert!(sentence.contains("already"), "{sentence}");
-    assert_eq!(open(options(dir.path())).unwrap().identity(), identity);
+    assert_eq!(open_files(options(dir.path())).unwrap().identity(), identity);
 }
 
 /// Only the file with the identity was lost. The log is still there.
@@ -106,7 +95,7 @@ fn data_directory_without_its_identity_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     drop(create(options(dir.path())).unwrap());
     std::fs::remove_file(dir.path().join("identity")).unwrap();
-    refused(open(options(dir.path())), dir.path());
+    refused(open_files(options(dir.path())), dir.path());
     refused(create(options(dir.path())), dir.path());
     assert!(dir.path().join("log").read_dir().unwrap().count() > 0);
 }
@@ -116,10 +105,10 @@ fn open_refuses_another_node_or_cluster() {
     let dir = tempfile::tempdir().unwrap();
     drop(create(options(dir.path())).unwrap());
     let other = FileStorageOptions { node: NodeId(2), ..options(dir.path()) };
-    let sentence = refused(open(other), dir.path());
+    let sentence = refused(open_files(other), dir.path());
     assert!(sentence.contains("belongs to node 1, not to node 2"), "{sentence}");
     let other = FileStorageOptions { cluster: Some(ClusterId(8)), ..options(dir.path()) };
-    let sentence = refused(open(other), dir.path());
+    let sentence = refused(open_files(other), dir.path());
     assert!(sentence.contains("0000000000000007, not to 0000000000000008"), "{sentence}");
 }
 
@@ -131,18 +120,18 @@ fn open_accepts_the_stored_cluster_id() {
     assert!(sentence.contains("none is given"), "{sentence}");
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     let identity = create(options(dir.path())).unwrap().identity();
-    assert_eq!(open(of_whichever.clone()).unwrap().identity(), identity);
+    assert_eq!(open_files(of_whichever.clone()).unwrap().identity(), identity);
     let other = FileStorageOptions { node: NodeId(2), ..of_whichever };
-    refused(open(other), dir.path());
+    refused(open_files(other), dir.path());
 }
 
 #[test]
 fn open_refuses_a_directory_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let first = create(options(dir.path())).unwrap();
-    assert!(is_in_use(open(options(dir.path())), dir.path()));
+    assert!(is_in_use(open_files(options(dir.path())), dir.path()));
     drop(first);
-    open(options(dir.path())).unwrap();
+    open_files(options(dir.path())).unwrap();
 }
 
 #[test]
@@ -153,9 +142,9 @@ fn snapshot_writer_keeps_the_directory_locked() {
     let configuration = Configuration::new([NodeId(1)], []);
     let writer = first.create_snapshot(SnapshotMeta { last, configuration }).unwrap();
     drop(first);
-    assert!(is_in_use(open(options(dir.path())), dir.path()));
+    assert!(is_in_use(open_files(options(dir.path())), dir.path()));
     drop(writer);
-    open(options(dir.path())).unwrap();
+    open_files(options(dir.path())).unwrap();
 }
 
 #[test]
@@ -165,7 +154,7 @@ fn another_format_is_refused() {
     let file = dir.path().join("identity");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("format 1", "format 9")).unwrap();
-    let sentence = refused(open(options(dir.path())), &file);
+    let sentence = refused(open_files(options(dir.path())), &file);
     assert!(sentence.contains("format 9") && sentence.contains("format 4"), "{sentence}");
 
     // Only `identity` shows a newer program. An unknown format in the log alone is damage.
@@ -173,9 +162,9 @@ fn another_format_is_refused() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8] = 9;
     std::fs::write(&segment, bytes).unwrap();
-    refused(open(options(dir.path())), &file);
+    refused(open_files(options(dir.path())), &file);
     std::fs::write(&file, text).unwrap();
-    assert!(matches!(open(options(dir.path())), Err(StorageError::Damaged { .. })));
+    assert!(matches!(open_files(options(dir.path())), Err(StorageError::Damaged { .. })));
 }
 
 #[test]
@@ -187,7 +176,7 @@ fn the_log_of_another_data_directory_is_refused() {
     let other = FileStorageOptions { cluster: Some(ClusterId(9)), ..options(two.path()) };
     drop(create(other).unwrap());
     std::fs::copy(two.path().join(&segment), one.path().join(&segment)).unwrap();
-    let sentence = refused(open(options(one.path())), &one.path().join(&segment));
+    let sentence = refused(open_files(options(one.path())), &one.path().join(&segment));
     assert!(sentence.contains("another data directory"), "{sentence}");
 }
 
@@ -201,7 +190,7 @@ fn a_changed_identity_is_damage() {
         let mut bad = good.clone();
         bad[byte] ^= 1;
         std::fs::write(&file, &bad).unwrap();
-        let error = open(options(dir.path())).expect_err("it is damaged");
+        let error = open_files(options(dir.path())).expect_err("it is damaged");
         assert!(matches!(error, StorageError::Damaged { .. }), "byte {byte}: {error}");
     }
 }
@@ -211,7 +200,9 @@ fn error_names_a_path_that_is_not_a_directory() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     std::fs::write(&file, "a file").unwrap();
-    for result in [create(options(&file)), open(options(&file)), create(options(&file.join("x")))] {
+    for result in
+        [create(options(&file)), open_files(options(&file)), create(options(&file.join("x")))]
+    {
         let error = result.expect_err("a file is in the way");
         assert!(matches!(error, StorageError::Io { .. }), "{error:?}");
         assert!(error.to_string().contains(file.to_str().unwrap()), "{error}");

@@ -13,11 +13,10 @@ use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, LogIndex, Member, NodeId, Payload, Restored,
     SnapshotMeta, Term, Vote, Write, WriteId,
 };
-use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::{ClusterId, Incarnation, Storage};
 
-use crate::storage_stand::InlineRuntime;
+use crate::storage_stand::{InlineRuntime, create_files, open_files};
 
 fn options(dir: &Path) -> FileStorageOptions {
     let mut options = FileStorageOptions::new(dir, ClusterId(7), NodeId(1));
@@ -44,10 +43,7 @@ fn configuration(outgoing: &[u64]) -> Configuration {
 
 /// Writes data that contains each field of each format.
 fn write_all_formats(dir: &Path) -> FileStorage {
-    let fs = Arc::new(StdFileSystem);
-    let runtime = Arc::new(InlineRuntime::default());
-    let create = FileStorage::create(options(dir), configuration(&[]), fs, runtime);
-    let storage = block_on(create).unwrap();
+    let storage = create_files(options(dir), configuration(&[])).unwrap();
     fill(&storage);
     storage
 }
@@ -131,9 +127,7 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, file).unwrap();
     }
-    let fs = Arc::new(StdFileSystem);
-    let runtime = Arc::new(InlineRuntime::default());
-    let opened = block_on(FileStorage::open(options(copied.path()), fs, runtime)).unwrap();
+    let opened = open_files(options(copied.path())).unwrap();
     assert_eq!(contents(&opened), contents(&storage));
 }
 
@@ -143,9 +137,7 @@ fn storage_continues_the_repair_in_identity_format_3() {
     drop(write_all_formats(dir.path()));
     fs::write(dir.path().join("identity"), include_bytes!("storage_released/0.1.1/identity"))
         .unwrap();
-    let fs = Arc::new(StdFileSystem);
-    let runtime = Arc::new(InlineRuntime::default());
-    let opened = block_on(FileStorage::open(options(dir.path()), fs, runtime)).unwrap();
+    let opened = open_files(options(dir.path())).unwrap();
     let (restored, lost) = block_on(opened.load_partial()).unwrap();
     assert_eq!((restored.hard_state.term, lost), (Term(9), Some(id(5, 20))));
 }

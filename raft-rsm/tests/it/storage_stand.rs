@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::executor::block_on;
 use raft_rsm::ClusterId;
 use raft_rsm::raft_core::{Configuration, NodeId};
+use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 pub(crate) use test_cluster::{InlineRuntime, mix};
 
@@ -29,4 +30,19 @@ pub(crate) fn open(
 ) -> Result<FileStorage, StorageError> {
     let runtime = Arc::new(InlineRuntime::default());
     block_on(FileStorage::open(options.clone(), disk.life(), runtime))
+}
+
+/// Like [`create`], on real files.
+pub(crate) fn create_files(
+    options: FileStorageOptions,
+    first: Configuration,
+) -> Result<FileStorage, StorageError> {
+    let runtime = Arc::new(InlineRuntime::default());
+    block_on(FileStorage::create(options, first, Arc::new(StdFileSystem), runtime))
+}
+
+/// Like [`open`], on real files.
+pub(crate) fn open_files(options: FileStorageOptions) -> Result<FileStorage, StorageError> {
+    let runtime = Arc::new(InlineRuntime::default());
+    block_on(FileStorage::open(options, Arc::new(StdFileSystem), runtime))
 }

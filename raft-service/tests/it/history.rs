@@ -6,7 +6,7 @@ use raft_rsm::block_on;
 use serde_json::Value;
 use test_support::{ProcessCluster, eventually};
 
-use crate::hosts::{Hosts, new_hosts};
+use crate::hosts::{Hosts, running_hosts};
 use crate::processes::{Programs, Run, start};
 
 fn entries(mut command: Command) -> Vec<Value> {
@@ -53,8 +53,7 @@ fn command_that_inspect_shows_is_undone_by_restore() {
 
 #[test]
 fn hosts_show_their_commands_and_refuse_until() {
-    let mut hosts = new_hosts(1);
-    hosts.start_host(1, "");
+    let mut hosts = running_hosts(1);
     hosts.json("group create 1 --machine lengths --on 1");
     block_on(hosts.group(1).session().propose(&"x".to_owned())).unwrap();
     hosts.json("group backup --all --to all");

@@ -2,17 +2,16 @@
 
 mod evidence;
 
-use std::io::{self, Read};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use raft_rsm::host::{GroupId, HostClient};
-use raft_rsm::{Cluster, Context, SnapshotView, StateMachine, block_on};
+use raft_rsm::{Cluster, Context, StateMachine, block_on};
 use raft_service::Service;
 use serde_json::{Value, json};
-use test_cluster::connect_options;
+use test_cluster::{connect_options, snapshots_of};
 use test_support::{Browser, ProcessCluster, Ran, SetOnDrop, eventually, wait_until};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -48,13 +47,7 @@ impl<const NAME: usize> StateMachine for Lengths<NAME> {
         self.0
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.0)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.0, image)
-    }
+    snapshots_of!(self.0);
 }
 
 #[test]
@@ -73,6 +66,12 @@ pub(crate) fn new_hosts(count: usize) -> ProcessCluster {
     let hosts = ProcessCluster::with_directories(count);
     let file = format!("cluster = '{}'\ndata = 'node{{id}}'\ngroups-max = 600", hosts.members);
     fs::write(hosts.path("hosts.toml"), file).unwrap();
+    hosts
+}
+
+pub(crate) fn running_hosts(count: usize) -> ProcessCluster {
+    let mut hosts = new_hosts(count);
+    start_all(&mut hosts, "");
     hosts
 }
 
@@ -185,8 +184,7 @@ fn host_heals_a_lost_disk_and_raftctl_drains_a_dead_one() {
 
 #[test]
 fn hosts_without_a_majority_name_the_remedy_that_works() {
-    let mut hosts = new_hosts(3);
-    start_all(&mut hosts, "");
+    let mut hosts = running_hosts(3);
     hosts.json("group create 1 --machine lengths --on 1,2,3");
     block_on(hosts.group(1).session().propose(&"abc".to_owned())).unwrap();
     let on_third = || block_on(hosts.group(1).query_at(raft_rsm::NodeId(3), &())).ok();
@@ -302,8 +300,7 @@ fn two_commands_bring_all_groups_to_new_hosts() {
 
 #[test]
 fn raftctl_restores_a_destroyed_group_from_its_backup() {
-    let mut hosts = new_hosts(2);
-    start_all(&mut hosts, "");
+    let hosts = running_hosts(2);
     hosts.json("group create 1 --machine lengths --on 1");
     let session = hosts.group(1).session();
     (0..3).for_each(|_| block_on(session.propose(&"x".repeat(400_000))).unwrap());

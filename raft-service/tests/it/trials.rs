@@ -5,7 +5,7 @@ use raft_service::{Node, Service};
 use serde_json::json;
 use test_support::ProcessCluster;
 
-use crate::hosts::{Hosts, new_hosts};
+use crate::hosts::{Hosts, running_hosts};
 use crate::processes::{Programs, Run, empty, exit_after};
 
 /// A service that can read no command of the other services.
@@ -42,8 +42,7 @@ fn only_the_right_program_passes_the_trial_of_a_backup() {
 
 #[test]
 fn host_program_tries_each_group_with_its_machine() {
-    let mut hosts = new_hosts(1);
-    hosts.start_host(1, "");
+    let mut hosts = running_hosts(1);
     hosts.json("group create 1 --machine lengths --on 1");
     hosts.json("group create 2 --machine <b>other --on 1");
     block_on(hosts.group(1).session().propose(&"x".to_owned())).unwrap();

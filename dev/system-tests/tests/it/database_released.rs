@@ -10,6 +10,7 @@ use raft_rsm::{Begin, NodeId, Raft, ServeOptions, block_on};
 use test_cluster::patient;
 
 use crate::copy_dir;
+use crate::database_saves::blob;
 use crate::database_saves::blobs::Blobs;
 
 /// The database has the first of these blobs, and only the log has the others.
@@ -26,10 +27,6 @@ fn start(dir: &Path, begin: Begin) -> Raft<Blobs> {
         block_on(patient(options).serve(Blobs::open(&dir.join("blobs.redb")).unwrap())).unwrap();
     assert!(block_on(raft.status_changes().any(async |status| status.leader.is_some())));
     raft
-}
-
-fn blob(number: u64) -> String {
-    format!("{number:1000}")
 }
 
 /// Adds these blobs. A blob that was added before keeps its number.

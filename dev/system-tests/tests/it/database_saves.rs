@@ -35,7 +35,7 @@ fn add(site: &Site<Blobs>, numbers: Range<u64>) {
     }
 }
 
-fn blob(number: u64) -> String {
+pub(crate) fn blob(number: u64) -> String {
     format!("{number:1000}")
 }
 

@@ -1,13 +1,12 @@
 //! A dropped query frees its place long before its wait would end.
 
-use std::io;
 use std::time::Duration;
 
 use futures::FutureExt;
 use raft_rsm::{
-    Begin, Cluster, ConnectOptions, Context, LogIndex, NodeId, ServeOptions, SnapshotView,
-    StateMachine, block_on,
+    Begin, Cluster, ConnectOptions, Context, LogIndex, NodeId, ServeOptions, StateMachine, block_on,
 };
+use test_cluster::snapshots_of;
 use test_support::{eventually, free_members};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -30,13 +29,7 @@ impl StateMachine for Picky {
         *query
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&())
-    }
-
-    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 }
 
 #[test]

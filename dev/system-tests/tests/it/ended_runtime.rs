@@ -1,6 +1,5 @@
 //! Futures that outlive their tokio runtime.
 
-use std::io;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
@@ -9,9 +8,9 @@ use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::testing::Counter;
 use raft_rsm::{
     Begin, Cluster, ClusterId, ConnectOptions, Context, NodeId, Runtime, ServeOptions,
-    SnapshotView, StateMachine, SubscriptionError, block_on, checked_snapshot_of,
+    StateMachine, SubscriptionError, block_on,
 };
-use test_cluster::{connect_options, patient};
+use test_cluster::{connect_options, patient, snapshots_of};
 
 fn new_tokio() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
@@ -97,13 +96,7 @@ impl<const NEVER_BLOCKS: bool> StateMachine for FindsTokio<NEVER_BLOCKS> {
         NEVER_BLOCKS
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        checked_snapshot_of(&())
-    }
-
-    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 }
 
 #[test]

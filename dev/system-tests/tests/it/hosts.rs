@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, thread};
 
 use raft_rsm::host::{Concern, GroupError, GroupId, Host, HostOptions};
 use raft_rsm::storage::Inspection;
 use raft_rsm::testing::Counter;
-use raft_rsm::{Begin, Cluster, ClusterId, Context, NodeId, SnapshotView, StateMachine, block_on};
-use test_cluster::{CLUSTER, Kind, assert_fails, connect_options, node_ids};
+use raft_rsm::{Begin, Cluster, ClusterId, Context, NodeId, StateMachine, block_on};
+use test_cluster::{CLUSTER, Kind, assert_fails, connect_options, node_ids, snapshots_of};
 use test_support::eventually;
 
 use crate::copy_dir;
@@ -65,13 +65,7 @@ impl<const KIND: usize> StateMachine for Sum<KIND> {
         self.0
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.0)
-    }
-
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.0, image)
-    }
+    snapshots_of!(self.0);
 }
 
 pub(crate) type Site = test_cluster::Site<Sum>;

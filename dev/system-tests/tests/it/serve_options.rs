@@ -12,15 +12,19 @@ use raft_rsm::storage::FileStorageOptions;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::{
     Admission, Begin, Cluster, ClusterId, Context, Identity, Incarnation, NodeId, ProposeError,
-    Raft, ServeError, ServeOptions, SnapshotView, StartError, StateMachine, block_on,
+    Raft, ServeError, ServeOptions, StartError, StateMachine, block_on,
 };
-use test_cluster::{Command, Counter, connect_options, patient};
+use test_cluster::{Command, Counter, Kind, Site, connect_options, patient, snapshots_of};
 
 use crate::fakes::Identifying;
 
 /// Returns a cluster of one node with a free port.
 fn alone() -> Cluster {
     test_support::free_members(1).parse().expect("a cluster")
+}
+
+fn stopped() -> Site<Counter> {
+    Site::stopped(Kind::Files, 1, |_| Counter::default())
 }
 
 fn serve(options: ServeOptions) -> Result<Raft<Counter>, ServeError> {
@@ -53,29 +57,25 @@ fn served_replica_uses_changed_options() {
 
 #[test]
 fn start_with_wrong_begin_names_the_right_one() {
-    let cluster = alone();
-    let dir = tempfile::tempdir().expect("a directory");
-    let start = |begin| serve(ServeOptions::new(&cluster, NodeId(1), dir.path().join("1"), begin));
-    let refused = start(Begin::Again).expect_err("there is no data").to_string();
+    let mut site = stopped();
+    let refused = site.try_begin(1, Begin::Again).expect_err("there is no data").to_string();
     assert!(refused.contains("Begin::Anew") && refused.contains("Begin::Join"), "{refused}");
-    let raft = start(Begin::Anew).expect("served");
-    block_on(raft.shutdown());
+    site.begin(1, Begin::Anew);
+    site.stop(1);
     for begin in [Begin::Anew, Begin::Join] {
-        let refused = start(begin).expect_err("there is data").to_string();
+        let refused = site.try_begin(1, begin).expect_err("there is data").to_string();
         assert!(refused.contains("Begin::Again"), "{refused}");
     }
 }
 
 #[test]
 fn failed_first_start_can_be_repeated() {
-    let cluster = alone();
-    let dir = tempfile::tempdir().expect("a directory");
-    let start = || serve(ServeOptions::new(&cluster, NodeId(1), dir.path().join("1"), Begin::Anew));
-    let taken = TcpListener::bind(cluster.address(NodeId(1)).expect("a member")).expect("free");
-    let refused = start().expect_err("the port is taken");
+    let mut site = stopped();
+    let taken = TcpListener::bind(site.address(1)).expect("free");
+    let refused = site.try_begin(1, Begin::Anew).expect_err("the port is taken");
     assert!(matches!(refused, ServeError::Bind(_)), "{refused}");
     drop(taken);
-    block_on(start().expect("served").shutdown());
+    site.begin(1, Begin::Anew);
 }
 
 /// A runtime that holds a port until its first sleep.
@@ -109,12 +109,10 @@ impl Runtime for HoldingPort {
 
 #[test]
 fn start_waits_for_a_port_that_is_being_released() {
-    let cluster = alone();
-    let dir = tempfile::tempdir().expect("a directory");
-    let port = TcpListener::bind(cluster.address(NodeId(1)).expect("a member")).expect("free");
+    let mut site = stopped();
+    let port = TcpListener::bind(site.address(1)).expect("free");
     let runtime = HoldingPort { port: Mutex::new(Some(port)), threads: ThreadRuntime::new() };
-    let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
-    block_on(serve(options.runtime(Arc::new(runtime))).expect("served").shutdown());
+    site.serve(1, site.begin_options(1, Begin::Anew).runtime(Arc::new(runtime))).expect("served");
 }
 
 /// For the command `true`, the admission waits twice at the barrier.
@@ -141,13 +139,7 @@ impl StateMachine for BlockingAdmission {
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&())
-    }
-
-    fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 }
 
 #[test]
@@ -190,11 +182,10 @@ fn node_can_join_while_the_others_start() {
 
 #[test]
 fn start_on_data_of_another_format_reports_the_format() {
-    let cluster = alone();
-    let dir = tempfile::tempdir().expect("a directory");
-    let start = |begin| serve(ServeOptions::new(&cluster, NodeId(1), dir.path(), begin));
-    block_on(start(Begin::Anew).expect("served").shutdown());
-    let segments = std::fs::read_dir(dir.path().join("log")).expect("the log");
+    let mut site = stopped();
+    site.begin(1, Begin::Anew);
+    site.stop(1);
+    let segments = std::fs::read_dir(site.path("1/log")).expect("the log");
     for segment in segments {
         let segment = segment.expect("a segment").path();
         let mut bytes = std::fs::read(&segment).expect("readable");
@@ -202,24 +193,18 @@ fn start_on_data_of_another_format_reports_the_format() {
         bytes[8] = 99;
         std::fs::write(&segment, bytes).expect("writable");
     }
-    let refused = start(Begin::Again).expect_err("the format is unknown").to_string();
+    let refused = site.try_begin(1, Begin::Again).expect_err("the format is unknown").to_string();
     assert!(refused.contains("format") && !refused.contains("Begin::"), "{refused}");
 }
 
 #[test]
 fn replica_served_on_tokio_survives_a_restart() {
-    let cluster = alone();
-    let dir = tempfile::tempdir().expect("a directory");
+    let site = stopped();
     let tokio = tokio::runtime::Runtime::new().expect("a runtime");
     for (n, begin) in (1..).zip([Begin::Anew, Begin::Again]) {
-        let raft = tokio.block_on(async {
-            patient(ServeOptions::new(&cluster, NodeId(1), dir.path(), begin))
-                .tokio(tokio::runtime::Handle::current())
-                .serve(Counter::default())
-                .await
-        });
-        let raft = raft.expect("served");
-        let client = connect_options(&cluster).connect::<Counter>();
+        let options = site.begin_options(1, begin).tokio(tokio.handle().clone());
+        let raft = tokio.block_on(options.serve(Counter::default())).expect("served");
+        let client = site.connect_options().connect::<Counter>();
         assert_eq!(tokio.block_on(client.propose(&Command::Inc)), Ok(n));
         tokio.block_on(raft.shutdown());
     }

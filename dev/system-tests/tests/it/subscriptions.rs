@@ -1,7 +1,6 @@
 //! Subscriptions on nodes and on clients.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -12,14 +11,12 @@ use futures::{FutureExt, StreamExt};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::TestCluster;
 use raft_rsm::transport::{CallError, Connector};
-use raft_rsm::{
-    Client, Context, LogIndex, NodeId, SnapshotView, StateMachine, Subscription, SubscriptionError,
-};
+use raft_rsm::{Client, Context, LogIndex, NodeId, StateMachine, Subscription, SubscriptionError};
 use serde::{Deserialize, Serialize};
-use test_cluster::patient_client;
+use test_cluster::{patient_client, snapshots_of};
 
 /// Numbers by key, each with the index of its latest write.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Default)]
 struct Table(BTreeMap<char, (u64, LogIndex)>);
 
 #[derive(Serialize, Deserialize)]
@@ -56,13 +53,7 @@ impl StateMachine for Table {
         self.0.get(key).is_some_and(|(number, index)| number % 2 == 0 && *index > since)
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(self)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(self, image)
-    }
+    snapshots_of!(self.0);
 }
 
 type Cluster = TestCluster<Table>;

@@ -13,8 +13,9 @@ use raft_rsm::transport::{Connector, Inbox, Packet, Reply, Service, Transport};
 use raft_rsm::wire::{Outcome, Request, read_answer, read_request};
 use raft_rsm::{
     Access, Authorization, Configuration, Context, NodeId, Options, Principal, ProposeError, Raft,
-    Runtime, SnapshotView, StateMachine, block_on,
+    Runtime, StateMachine, block_on,
 };
+use test_cluster::snapshots_of;
 use test_support::eventually;
 
 use crate::logs::{has_line, record_logs};
@@ -36,13 +37,7 @@ impl StateMachine for Private {
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&())
-    }
-
-    fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 }
 
 #[derive(Default)]

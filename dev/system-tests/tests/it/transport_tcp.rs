@@ -7,26 +7,39 @@ use raft_rsm::raft_core::{Member, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::transport::Network;
 use raft_rsm::transport::{
-    Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport, Transport,
+    Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport, TokioConnector, TokioTransport,
+    Transport,
 };
-use raft_rsm::{Cluster, ClusterId, Identity, Incarnation, Runtime};
+use raft_rsm::{Cluster, Identity, Incarnation, Runtime};
+use test_cluster::CLUSTER;
 use test_support::TIME_LIMIT;
 
-pub(crate) const CLUSTER: ClusterId = ClusterId(7);
+use crate::sockets::Sockets;
+use crate::transport_tokio::runtime as tokio_runtime;
 
 /// Nodes that listen on free ports of this machine.
-struct Tcp {
+pub(crate) struct Tcp {
+    sockets: Sockets,
     runtime: Arc<dyn Runtime>,
-    nodes: Mutex<BTreeMap<NodeId, (String, Arc<TcpTransport>)>>,
+    nodes: Mutex<BTreeMap<NodeId, Node>>,
+}
+
+struct Node {
+    address: String,
+    _transport: Arc<dyn Transport>,
 }
 
 impl Tcp {
-    fn new() -> Tcp {
-        Tcp { runtime: Arc::new(ThreadRuntime::new()), nodes: Mutex::default() }
+    pub(crate) fn new(sockets: Sockets) -> Tcp {
+        let runtime: Arc<dyn Runtime> = match sockets {
+            Sockets::Std => Arc::new(ThreadRuntime::new()),
+            Sockets::Tokio => tokio_runtime(),
+        };
+        Tcp { sockets, runtime, nodes: Mutex::default() }
     }
 }
 
-pub(crate) fn cluster<'a>(addresses: impl Iterator<Item = (NodeId, &'a str)>) -> Cluster {
+fn cluster<'a>(addresses: impl Iterator<Item = (NodeId, &'a str)>) -> Cluster {
     let parts: Vec<String> = addresses.map(|(id, address)| format!("{id}={address}")).collect();
     parts.join(",").parse().unwrap()
 }
@@ -40,7 +53,7 @@ pub(crate) fn options(id: NodeId, listen: &str) -> TcpOptions {
 }
 
 /// Returns limits that a slow machine does not reach. If a shutdown hangs, they make the test visibly slow.
-pub(crate) fn limits() -> TcpLimits {
+fn limits() -> TcpLimits {
     TcpLimits {
         connect_timeout: TIME_LIMIT,
         handshake_timeout: TIME_LIMIT,
@@ -49,13 +62,6 @@ pub(crate) fn limits() -> TcpLimits {
         shutdown_timeout: TIME_LIMIT,
         ..TcpLimits::default()
     }
-}
-
-pub(crate) fn peers<T>(nodes: &BTreeMap<NodeId, (String, T)>) -> Vec<Member> {
-    let peer = |(id, (address, _)): (&NodeId, &(String, T))| {
-        Member::of_incarnation(*id, incarnation(*id), address.clone())
-    };
-    nodes.iter().map(peer).collect()
 }
 
 fn incarnation(id: NodeId) -> Incarnation {
@@ -69,28 +75,36 @@ impl Network for Tcp {
 
     fn transport(&self, id: NodeId) -> Arc<dyn Transport> {
         let mut nodes = self.nodes.lock().unwrap();
-        let listen =
-            nodes.remove(&id).map_or_else(test_support::free_address, |(address, _)| address);
-        let options = options(id, &listen);
-        let transport = TcpTransport::bind(options, Arc::clone(&self.runtime)).unwrap();
-        let address = transport.local_address().to_string();
-        nodes.insert(id, (address, Arc::clone(&transport)));
+        let address =
+            nodes.remove(&id).map_or_else(test_support::free_address, |node| node.address);
+        let options = options(id, &address);
+        let transport: Arc<dyn Transport> = match self.sockets {
+            Sockets::Std => TcpTransport::bind(options, self.runtime()).unwrap(),
+            Sockets::Tokio => TokioTransport::bind(options, tokio_runtime()).unwrap(),
+        };
+        nodes.insert(id, Node { address, _transport: Arc::clone(&transport) });
         transport
     }
 
     fn peers(&self) -> Vec<Member> {
-        peers(&self.nodes.lock().unwrap())
+        let nodes = self.nodes.lock().unwrap();
+        nodes
+            .iter()
+            .map(|(id, node)| Member::of_incarnation(*id, incarnation(*id), node.address.clone()))
+            .collect()
     }
 
     fn connector(&self) -> Arc<dyn Connector> {
         let nodes = self.nodes.lock().unwrap();
-        let nodes = cluster(nodes.iter().map(|(id, (address, _))| (*id, &**address)));
-        let cluster = Some(CLUSTER);
-        TcpConnector::new(nodes, cluster, limits(), Arc::clone(&self.runtime))
+        let nodes = cluster(nodes.iter().map(|(id, node)| (*id, &*node.address)));
+        match self.sockets {
+            Sockets::Std => TcpConnector::new(nodes, Some(CLUSTER), limits(), self.runtime()),
+            Sockets::Tokio => TokioConnector::new(nodes, Some(CLUSTER), limits(), tokio_runtime()),
+        }
     }
 }
 
-raft_rsm::transport_conformance!(Tcp::new());
+raft_rsm::transport_conformance!(Tcp::new(Sockets::Std));
 
 #[test]
 fn bind_error_names_an_address_in_use() {

@@ -28,9 +28,7 @@ const WAYS: [Way; 6] = [
 
 /// Waits until two clients are in the queue of `lock`, and evicts the one at `place`.
 async fn evict(operator: &TestClient, lock: &str, place: usize, way: Way) {
-    while operator.fenced().in_line(lock).await.unwrap() < 2 {
-        operator.harness.sleep(MS).await;
-    }
+    operator.wait_for_queue(lock, 2).await;
     operator.harness.sleep(100 * MS).await;
     let mut page = operator.clerk.scan(&format!("lock/{lock}/"), None, 10).await.unwrap();
     let (key, found) = page.entries.remove(place);

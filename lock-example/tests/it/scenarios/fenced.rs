@@ -129,9 +129,7 @@ fn fenced_lock_serves_clients_in_queue_order() {
                 guard.release().await.unwrap();
                 (guard.token(), since)
             }));
-            while clients[0].fenced().in_line("l").await.unwrap() <= waiting.len() {
-                harness.sleep(MS).await;
-            }
+            clients[0].wait_for_queue("l", waiting.len() + 1).await;
         }
         first.release().await.unwrap();
         let turns: Vec<_> = join_all(waiting).await.into_iter().map(Result::unwrap).collect();
@@ -156,9 +154,7 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
                 client.spawn(async move { locks.acquire("l", ttl, 3600 * SECOND).await.unwrap() })
             })
             .collect();
-        while clients[0].fenced().in_line("l").await.unwrap() < 10 {
-            harness.sleep(MS).await;
-        }
+        clients[0].wait_for_queue("l", 10).await;
         harness.sleep(SECOND).await;
         let requests = || harness.cluster.network().counters(node).requests;
         let before = requests();
@@ -296,9 +292,7 @@ fn client_that_gives_up_leaves_queue() {
         let guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         let locks = second.fenced();
         let gives_up = second.spawn(async move { locks.acquire("l", 600 * SECOND, SECOND).await });
-        while first.fenced().in_line("l").await.unwrap() < 2 {
-            harness.sleep(MS).await;
-        }
+        first.wait_for_queue("l", 2).await;
         let locks = third.fenced();
         let mut waits =
             third.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
@@ -325,9 +319,7 @@ fn fenced_acquire_reports_no_answer_when_isolated() {
             let _guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
             let locks = second.fenced();
             let waiting = second.spawn(async move { locks.acquire("l", ttl, 10 * SECOND).await });
-            while first.fenced().in_line("l").await.unwrap() < 2 {
-                harness.sleep(MS).await;
-            }
+            first.wait_for_queue("l", 2).await;
             harness.sleep(SECOND).await;
             harness.cluster.network().isolate(Site::Client(2));
             let refused = waiting.await.unwrap();

@@ -4,23 +4,19 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::channel::oneshot;
 use kv_example::clerk::{Clerk, PutError};
 use kv_example::store::{Store, Version};
 use lock_example::fenced::FencedLock;
 use lock_example::versioned::Lock;
-use raft_rsm::raft_core::NodeId;
-use raft_rsm::transport::{CallError, Connector};
-use raft_rsm::wire::{Outcome, Request, read_answer, read_request};
 use raft_rsm::{Client, ClientOptions, Runtime};
 use raft_sim::executor::ProcessId;
 use raft_sim::runtime::{Clock, ProcessRuntime};
 use raft_sim::{Cluster, NodeSetup, Random, Simulation};
+use test_cluster::{Loses, Lossy};
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -91,11 +87,8 @@ impl Harness {
         let work_time = Arc::new(|_: &str| Duration::ZERO);
         let runtime: Arc<dyn Runtime> =
             Arc::new(ProcessRuntime::new(executor, process, clock, random, work_time));
-        let lossy = Arc::new(Lossy {
-            inner: self.cluster.network().connector_to(number, &self.cluster.ids()),
-            answers_to_lose: AtomicUsize::new(0),
-            gate: futures::lock::Mutex::new(()),
-        });
+        let connector = self.cluster.network().connector_to(number, &self.cluster.ids());
+        let lossy = Lossy::new(connector, Loses::Responses);
         let client = Client::new(Arc::clone(&lossy) as _, Arc::clone(&runtime), options);
         let clerk = Clerk::new(client);
         let harness = self.clone();
@@ -132,6 +125,13 @@ impl TestClient {
         task: impl Future<Output = T> + Send + 'static,
     ) -> oneshot::Receiver<T> {
         self.harness.cluster.spawn_in(self.process, task)
+    }
+
+    /// Waits until `count` clients are in the queue of a fenced lock.
+    pub(super) async fn wait_for_queue(&self, lock: &str, count: usize) {
+        while self.fenced().in_line(lock).await.unwrap() < count {
+            self.harness.sleep(MS).await;
+        }
     }
 
     /// Ends the client's process, as `kill -9` does.
@@ -172,42 +172,6 @@ impl TestClient {
             }
             Err(error) => panic!("client {} is not alone: {error}", self.number),
         }
-    }
-}
-
-/// A connector that loses the answers to the next commands, after the store has carried them out.
-/// The client notices the loss only when `gate` is unlocked.
-pub(super) struct Lossy {
-    inner: Arc<dyn Connector>,
-    pub(super) answers_to_lose: AtomicUsize,
-    pub(super) gate: futures::lock::Mutex<()>,
-}
-
-#[async_trait]
-impl Connector for Lossy {
-    async fn call(
-        &self,
-        to: NodeId,
-        request: Bytes,
-        deadline: Duration,
-    ) -> Result<Bytes, CallError> {
-        let is_command = matches!(read_request(&request), Some(Request::Propose(_)));
-        let answer = self.inner.call(to, request, deadline).await?;
-        // Only answers to commands that the store has carried out are lost.
-        let is_done = matches!(read_answer(&answer), Some(Outcome::Answered(_)));
-        let less = |left: usize| left.checked_sub(1);
-        let lost = is_command
-            && is_done
-            && self.answers_to_lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less).is_ok();
-        if lost {
-            drop(self.gate.lock().await);
-            return Err(CallError::MaybeSent { to, reason: "it was lost".to_owned() });
-        }
-        Ok(answer)
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.inner.nodes()
     }
 }
 

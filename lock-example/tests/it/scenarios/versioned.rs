@@ -9,6 +9,11 @@ use raft_sim::network::Conditions;
 
 use super::harness::{Harness, MS, SECOND, TIME_LIMIT, play};
 
+#[track_caller]
+fn assert_taken(acquired: Result<(), AcquireError>) {
+    assert!(matches!(acquired, Err(AcquireError::Taken)), "{acquired:?}");
+}
+
 /// Clients take the lock in turn for two seconds, and check that they never hold it at the same
 /// time.
 fn contend(clients: u64, conditions: Conditions) {
@@ -87,8 +92,7 @@ fn lock_release_maybe() {
         lock.release().await.unwrap();
 
         let mut thirds = third.versioned();
-        let refused = thirds.acquire(SECOND).await;
-        assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
+        assert_taken(thirds.acquire(SECOND).await);
         seconds.release().await.unwrap();
         thirds.acquire(TIME_LIMIT).await.unwrap();
     });
@@ -116,13 +120,11 @@ fn unanswered_release_then_acquire_finds_lock_taken() {
             first.lossy.answers_to_lose.store(0, Ordering::SeqCst);
 
             seconds.acquire(TIME_LIMIT).await.unwrap();
-            let refused = lock.acquire(SECOND).await;
-            assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
+            assert_taken(lock.acquire(SECOND).await);
             assert!(!lock.is_held());
             seconds.release().await.unwrap();
             lock.acquire(TIME_LIMIT).await.unwrap();
-            let refused = seconds.acquire(SECOND).await;
-            assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
+            assert_taken(seconds.acquire(SECOND).await);
         });
     }
 }
@@ -142,8 +144,7 @@ fn unanswered_release_then_acquire_takes_free_lock() {
         assert!(matches!(unknown, Err(AcquireError::Maybe)), "{unknown:?}");
         harness.cluster.network().heal();
         lock.acquire(TIME_LIMIT).await.unwrap();
-        let refused = seconds.acquire(SECOND).await;
-        assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
+        assert_taken(seconds.acquire(SECOND).await);
         lock.release().await.unwrap();
         seconds.acquire(TIME_LIMIT).await.unwrap();
     });
@@ -177,8 +178,7 @@ fn lock_acquire_maybe() {
             first.lossy.answers_to_lose.store(lost, Ordering::SeqCst);
             lock.acquire(TIME_LIMIT).await.unwrap();
             assert_eq!(first.lossy.answers_to_lose.load(Ordering::SeqCst), 0);
-            let refused = seconds.acquire(100 * MS).await;
-            assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
+            assert_taken(seconds.acquire(100 * MS).await);
             lock.release().await.unwrap();
             seconds.acquire(TIME_LIMIT).await.unwrap();
             seconds.release().await.unwrap();
@@ -200,8 +200,7 @@ fn acquire_that_times_out_may_hold_lock() {
         assert!(matches!(given_up, Err(AcquireError::Maybe)), "{given_up:?}");
         assert!(lock.is_unsettled());
         drop(gate);
-        let refused = seconds.acquire(SECOND).await;
-        assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
+        assert_taken(seconds.acquire(SECOND).await);
         lock.release().await.unwrap();
         assert!(!lock.is_unsettled());
         seconds.acquire(TIME_LIMIT).await.unwrap();

@@ -21,12 +21,9 @@ fn assert_is_balanced(files: &[Vec<u8>], split_bytes_max: u64) {
         std::fs::write(folder.path().join(number.to_string()), content).unwrap();
     }
     let asked = JobRequest {
-        job: "sort",
-        arguments: &[],
-        inputs: &[folder.path().to_str().unwrap()],
-        output: "memory:///out",
         reducers: REDUCERS,
         split_bytes_max,
+        ..JobRequest::new("sort", folder.path().to_str().unwrap())
     };
     let harness = Harness::new(&Stores::new(), &asked, Limits::default());
     harness.run();

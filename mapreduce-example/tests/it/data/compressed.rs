@@ -25,14 +25,7 @@ fn read(file: &NamedTempFile) -> Result<Vec<u8>, String> {
     let stores = Stores::new();
     let path = file.path().to_str().unwrap();
     splits(&stores, &[path.to_owned()], 1 << 20).map_err(|error| error.to_string())?;
-    let asked = JobRequest {
-        job: "sort",
-        arguments: &[],
-        inputs: &[path],
-        output: "memory:///out",
-        reducers: 1,
-        split_bytes_max: 1 << 20,
-    };
+    let asked = JobRequest::new("sort", path);
     let harness = Harness::new(&stores, &asked, Limits::default());
     harness.run();
     Ok(harness.parts())

@@ -26,7 +26,7 @@ fn mapped(limits: Limits) -> Mapped {
     let asked = JobRequest {
         job: "word-count",
         arguments: &[],
-        inputs: &[input.to_str().unwrap()],
+        input: input.to_str().unwrap(),
         output: output.to_str().unwrap(),
         reducers: 2,
         split_bytes_max: 3000,

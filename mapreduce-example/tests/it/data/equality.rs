@@ -34,7 +34,7 @@ fn results_equal_sequential_run_on_real_text() {
         let asked = JobRequest {
             job,
             arguments,
-            inputs: &[&input],
+            input: &input,
             output: &output,
             reducers,
             split_bytes_max: 5000 * u64::from(scale),
@@ -134,7 +134,7 @@ fn results_equal_sequential_run_on_random_text() {
                 let asked = JobRequest {
                     job,
                     arguments,
-                    inputs: &[&input],
+                    input: &input,
                     output: &format!("memory:///{name}/{job}"),
                     reducers,
                     split_bytes_max: u64::from(split_bytes) + 1,
@@ -171,7 +171,7 @@ fn large_map_output_is_spilled_and_merged_in_passes() {
     let asked = JobRequest {
         job: "word-count",
         arguments: &[],
-        inputs: &[input.to_str().unwrap()],
+        input: input.to_str().unwrap(),
         output: output.to_str().unwrap(),
         reducers: 2,
         split_bytes_max: short_or_long(7500, 30_000),

@@ -65,12 +65,9 @@ fn clumsy(dir: &Path, line: &str) -> Harness {
     fs::write(&input, format!("{line}\n")).unwrap();
     let output = dir.join("out");
     let asked = JobRequest {
-        job: "clumsy",
-        arguments: &[],
-        inputs: &[input.to_str().unwrap()],
         output: output.to_str().unwrap(),
-        reducers: 1,
         split_bytes_max: 1000,
+        ..JobRequest::new("clumsy", input.to_str().unwrap())
     };
     Harness::with_registry(registry, &Stores::new(), &asked, Limits::default())
 }
@@ -179,14 +176,8 @@ fn stopped_task_leaves_no_output() {
     let dir = tempdir().unwrap();
     let input = dir.path().join("input");
     fs::write(&input, histories(3000)).unwrap();
-    let asked = JobRequest {
-        job: "sort",
-        arguments: &[],
-        inputs: &[input.to_str().unwrap()],
-        output: "memory:///out",
-        reducers: 1,
-        split_bytes_max: 10_000,
-    };
+    let asked =
+        JobRequest { split_bytes_max: 10_000, ..JobRequest::new("sort", input.to_str().unwrap()) };
     let harness = Harness::new(&Stores::new(), &asked, TINY);
     let between =
         harness.stores.locate("memory:///out/_mapreduce/00000000000000000000000000000007").unwrap();

@@ -57,14 +57,7 @@ fn run(lines: usize, limits: Limits) {
     let dir = tempdir().unwrap();
     let input = dir.path().join("input");
     fs::write(&input, "\n".repeat(lines)).unwrap();
-    let asked = JobRequest {
-        job: "growing",
-        arguments: &[],
-        inputs: &[input.to_str().unwrap()],
-        output: "memory:///out",
-        reducers: 1,
-        split_bytes_max: 1 << 20,
-    };
+    let asked = JobRequest::new("growing", input.to_str().unwrap());
     let harness = Harness::with_registry(registry, &Stores::new(), &asked, limits);
     assert_eq!(harness.maps(), 1);
     harness.run();

@@ -34,14 +34,28 @@ impl Stop for Never {
     }
 }
 
-/// The description of a job from which a [`Harness`] is created. The inputs are patterns.
+/// The description of a job from which a [`Harness`] is created. The input is a pattern.
 pub(crate) struct JobRequest<'a> {
     pub(crate) job: &'a str,
     pub(crate) arguments: &'a [(&'a str, &'a str)],
-    pub(crate) inputs: &'a [&'a str],
+    pub(crate) input: &'a str,
     pub(crate) output: &'a str,
     pub(crate) reducers: u32,
     pub(crate) split_bytes_max: u64,
+}
+
+impl<'a> JobRequest<'a> {
+    /// Returns a job without arguments, with splits of 1 MiB, one reduce task, and its output in memory.
+    pub(crate) fn new(job: &'a str, input: &'a str) -> JobRequest<'a> {
+        JobRequest {
+            job,
+            arguments: &[],
+            input,
+            output: "memory:///out",
+            reducers: 1,
+            split_bytes_max: 1 << 20,
+        }
+    }
 }
 
 impl Harness {
@@ -55,11 +69,10 @@ impl Harness {
         asked: &JobRequest<'_>,
         limits: Limits,
     ) -> Harness {
-        let inputs: Vec<String> = asked.inputs.iter().map(|input| (*input).to_owned()).collect();
         let mut spec = JobSpec {
             job: asked.job.to_owned(),
             arguments: arguments(asked.arguments),
-            inputs: splits(stores, &inputs, asked.split_bytes_max).unwrap(),
+            inputs: splits(stores, &[asked.input.to_owned()], asked.split_bytes_max).unwrap(),
             output: asked.output.to_owned(),
             reducers: asked.reducers,
             failures_max: 1,

@@ -151,12 +151,9 @@ fn many_small_files_share_splits() {
     fs::write(dir.path().join("0500"), line.repeat(lines)).unwrap();
     let output = dir.path().join("out").display().to_string();
     let asked = JobRequest {
-        job: "sort",
-        arguments: &[],
-        inputs: &[dir.path().to_str().unwrap()],
         output: &output,
         reducers: 3,
-        split_bytes_max: 1 << 20,
+        ..JobRequest::new("sort", dir.path().to_str().unwrap())
     };
     let harness = Harness::new(&Stores::new(), &asked, Limits::default());
     assert!((64..130).contains(&harness.maps()), "{} splits", harness.maps());

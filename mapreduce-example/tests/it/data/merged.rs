@@ -36,7 +36,7 @@ fn is_in_order(job: &str, arguments: &[(&str, &str)], reducers: u32) {
     let asked = JobRequest {
         job,
         arguments,
-        inputs: &[&input],
+        input: &input,
         output: &output,
         reducers,
         split_bytes_max: 1_000,

@@ -22,7 +22,7 @@ fn reduced(output: Option<&str>) -> (TempDir, Harness) {
     let asked = JobRequest {
         job: "word-count",
         arguments: &[],
-        inputs: &[input.to_str().unwrap()],
+        input: input.to_str().unwrap(),
         output: output.unwrap_or(&local),
         reducers: 2,
         split_bytes_max: 10_000,

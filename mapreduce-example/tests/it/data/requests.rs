@@ -24,7 +24,7 @@ fn mapped(maps: usize, reducers: u32, is_local: bool) -> (TempDir, Harness) {
     let asked = JobRequest {
         job: "sort",
         arguments: &[("boundaries", &boundaries.join(","))],
-        inputs: &[&path("in")],
+        input: &path("in"),
         output: &output,
         reducers,
         split_bytes_max: split.len() as u64,

@@ -75,7 +75,7 @@ fn signs(how: How) -> (usize, Vec<usize>, usize) {
     let asked = JobRequest {
         job: "bytes",
         arguments: &[],
-        inputs: &[&path("in")],
+        input: &path("in"),
         output: &path("out"),
         reducers: 40,
         split_bytes_max: 1 << 20,

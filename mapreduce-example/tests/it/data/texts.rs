@@ -35,14 +35,8 @@ fn run(
 ) -> (String, u32) {
     let input = folder.path().join("text");
     fs::write(&input, content).unwrap();
-    let asked = JobRequest {
-        job,
-        arguments,
-        inputs: &[input.to_str().unwrap()],
-        output: "memory:///out",
-        reducers: 1,
-        split_bytes_max,
-    };
+    let asked =
+        JobRequest { arguments, split_bytes_max, ..JobRequest::new(job, input.to_str().unwrap()) };
     let harness = Harness::new(&Stores::new(), &asked, limits);
     harness.run();
     let merged = harness.merged();
@@ -258,14 +252,7 @@ fn damaged_packed_file_fails_its_task() {
     ] {
         let input = folder.path().join(name);
         fs::write(&input, &packed[..packed.len() - 5]).unwrap();
-        let asked = JobRequest {
-            job: "word-count",
-            arguments: &[],
-            inputs: &[input.to_str().unwrap()],
-            output: "memory:///out",
-            reducers: 1,
-            split_bytes_max: 1 << 20,
-        };
+        let asked = JobRequest::new("word-count", input.to_str().unwrap());
         let harness = Harness::new(&Stores::new(), &asked, limits);
         let text = harness.map(0, 1).unwrap_err().to_string();
         let words = format!("{name}: it is packed with {name}, and cannot be unpacked");

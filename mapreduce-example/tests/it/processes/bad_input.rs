@@ -2,13 +2,7 @@
 //! that says what is wrong and where. After an invalid command, no job starts.
 
 use super::cluster::{Cluster, job_of};
-use super::{Folder, OWN_JOBS, PROGRAM, run, start};
-
-fn runs(folder: &Folder, job: &str, more: &[&str]) -> test_support::Ran {
-    let pattern = folder.pattern();
-    let output = folder.output();
-    run(&[&["run", "--job", job, "--input", &pattern, "--output", &output], more].concat())
-}
+use super::{Folder, OWN_JOBS, PROGRAM, run};
 
 #[test]
 fn run_rejects_missing_inputs() {
@@ -28,21 +22,20 @@ fn run_rejects_missing_inputs() {
 #[test]
 fn run_rejects_invalid_jobs_and_arguments() {
     let folder = Folder::of_the_book(1, 1);
-    runs(&folder, "word-cuont", &[]).fails_last(2, &["word-cuont", "word-count"]);
-    runs(&folder, "grep", &[]).fails_last(2, &["grep", "pattern"]);
-    runs(&folder, "grep", &["--arg", "pattern=("]).fails_last(2, &["grep"]);
-    runs(&folder, "grep", &["--arg", "pattern=a", "--arg", "colour=red"])
-        .fails_last(2, &["colour"]);
-    runs(&folder, "top-n", &["--arg", "n=many"]).fails_last(2, &["top-n", "many"]);
-    runs(&folder, "top-n", &["--arg", "n=3", "--reducers", "2"]).fails_last(2, &["top-n", "2"]);
+    folder.run("word-cuont", &[]).fails_last(2, &["word-cuont", "word-count"]);
+    folder.run("grep", &[]).fails_last(2, &["grep", "pattern"]);
+    folder.run("grep", &["--arg", "pattern=("]).fails_last(2, &["grep"]);
+    folder.run("grep", &["--arg", "pattern=a", "--arg", "colour=red"]).fails_last(2, &["colour"]);
+    folder.run("top-n", &["--arg", "n=many"]).fails_last(2, &["top-n", "many"]);
+    folder.run("top-n", &["--arg", "n=3", "--reducers", "2"]).fails_last(2, &["top-n", "2"]);
     assert!(!std::fs::exists(folder.output()).unwrap());
 }
 
 #[test]
 fn errors_show_names_as_typed() {
     let folder = Folder::of_the_book(1, 1);
-    runs(&folder, "शब्द", &[]).fails_last(2, &["there is no job \"शब्द\""]);
-    runs(&folder, "grep", &["--arg", r"pattern=\d("]).fails_last(2, &[r#"pattern "\d(""#]);
+    folder.run("शब्द", &[]).fails_last(2, &["there is no job \"शब्द\""]);
+    folder.run("grep", &["--arg", r"pattern=\d("]).fails_last(2, &[r#"pattern "\d(""#]);
     run(&["run", "--job", "word-count", "--input", "./no file", "--output", &folder.output()])
         .fails_last(2, &["error: ./no file: there is no such file"]);
 }
@@ -66,12 +59,7 @@ fn job_error_names_task_and_input_or_key() {
         ("error in line", &in_reduce, "it would not"),
     ] {
         let folder = Folder::of_the_book(2, 1);
-        let pattern = folder.pattern();
-        let output = folder.output();
-        let how = format!("how={how}");
-        let args = ["run", "--job", "clumsy", "--arg", &how, "--input", &pattern];
-        let more = ["--output", &output, "--failures", "1", "--reducers", "1"];
-        let ran = start(OWN_JOBS, &[&args[..], &more].concat()).end();
+        let ran = folder.start_clumsy(how, &["--failures", "1", "--reducers", "1"]).end();
         ran.fails_last(1, &[&["job ", why], place].concat());
         assert_eq!(folder.left(), [""; 0], "{how}");
     }
@@ -82,11 +70,8 @@ fn job_error_names_task_and_input_or_key() {
 #[test]
 fn panic_in_line_comparison_fails_merge() {
     let folder = Folder::of_the_book(2, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
-    let args = ["run", "--job", "clumsy", "--arg", "how=panic in merge", "--input", &pattern];
-    let ran = start(OWN_JOBS, &[&args[..], &["--output", &output]].concat()).end();
-    ran.fails_last(2, &[&output, "cannot be merged (clumsy): it panicked: on purpose"]);
+    let ran = folder.start_clumsy("panic in merge", &[]).end();
+    ran.fails_last(2, &[&folder.output(), "cannot be merged (clumsy): it panicked: on purpose"]);
     folder.assert_nothing_is_left();
     assert!(!folder.left().contains(&"merged".to_owned()));
 }
@@ -96,11 +81,7 @@ fn panic_in_line_comparison_fails_merge() {
 #[test]
 fn job_error_names_task_that_kills_workers() {
     let folder = Folder::of_the_book(30, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
-    let args = ["run", "--job", "clumsy", "--arg", "how=exit in each map", "--input", &pattern];
-    let more = ["--output", &output, "--failures", "1", "--workers", "2"];
-    let ran = start(OWN_JOBS, &[&args[..], &more].concat()).end();
+    let ran = folder.start_clumsy("exit in each map", &["--failures", "1", "--workers", "2"]).end();
     ran.fails_last(1, &["map task ", "clumsy: ", ".txt, bytes 0 to ", "was lost"]);
     assert_eq!(folder.left(), [""; 0]);
 }
@@ -128,7 +109,8 @@ fn job_error_names_overlong_line() {
     let text = format!("short\n{}", "x".repeat((1 << 20) + 1));
     std::fs::write(folder.input(1), text).unwrap();
     let why = "/in/1.txt: the line at byte 6 is longer than 1048576 bytes";
-    runs(&folder, "word-count", &["--failures", "1"])
+    folder
+        .run("word-count", &["--failures", "1"])
         .fails_last(1, &["job ", "map task 1, attempt 1 (word-count): ", why]);
 }
 
@@ -145,7 +127,7 @@ fn cli_rejects_invalid_options() {
         &["--arg", "nonsense"],
         &["--wait"],
     ] {
-        let ran = runs(&folder, "word-count", more);
+        let ran = folder.run("word-count", more);
         assert_eq!(ran.code, Some(2), "{more:?}: {ran:?}");
         assert!(ran.stderr.starts_with("error: "), "{more:?}: {ran:?}");
     }
@@ -179,7 +161,7 @@ fn job_fails_when_output_belongs_to_another_job() {
     let folder = Folder::of_the_book(1, 1);
     let owner = std::path::Path::new(&folder.output()).join("_mapreduce/owner");
     std::fs::create_dir_all(owner.parent().unwrap()).unwrap();
-    runs(&folder, "word-count", &[]).fails_last(2, &["not empty"]);
+    folder.run("word-count", &[]).fails_last(2, &["not empty"]);
     // The folder is empty when `submit` checks it. Then another job claims it by creating the file
     // `owner`, before a worker of this job can do so.
     std::fs::remove_dir_all(folder.output()).unwrap();

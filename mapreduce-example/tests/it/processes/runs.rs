@@ -6,25 +6,20 @@ use std::process::{Command, Stdio};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use super::{Folder, OWN_JOBS, PROGRAM, book, run, start, start_command, whole_book};
+use super::{Folder, OWN_JOBS, PROGRAM, book, run, start_command, whole_book};
 
 #[track_caller]
 fn runs(text: &str, job: &str, arguments: &[(&str, &str)], more: &[&str]) {
     let folder = Folder::of_text(text, 8, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
-    let told: Vec<String> =
-        arguments.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let mut args = vec!["run", "--job", job, "--input", &pattern, "--output", &output];
-    for argument in &told {
-        args.extend(["--arg", argument]);
+    let mut command = folder.command(PROGRAM, job, more);
+    for (name, value) in arguments {
+        command.args(["--arg", &format!("{name}={value}")]);
     }
-    args.extend(more);
-    let ran = run(&args).ok();
+    let ran = start_command(&mut command).end().ok();
     assert!(ran.text().contains("8 splits"), "{ran:?}");
     let mut expected = folder.in_order(job, arguments);
     // The file `merged` must have the order that the job defines.
-    let merged = std::fs::read_to_string(format!("{output}/merged")).unwrap();
+    let merged = std::fs::read_to_string(format!("{}/merged", folder.output())).unwrap();
     assert!(merged.lines().eq(&expected), "{job} is not in order");
     expected.sort();
     folder.assert_has_results(&expected);
@@ -81,10 +76,8 @@ fn run_reads_folder_of_mixed_files() {
 #[test]
 fn sorted_result_files_are_in_order() {
     let folder = Folder::of_the_book(3, 1);
-    let pattern = folder.pattern();
+    folder.run("sort", &["--reducers", "5"]).ok();
     let output = folder.output();
-    run(&["run", "--job", "sort", "--input", &pattern, "--output", &output, "--reducers", "5"])
-        .ok();
     let parts = (0..5).map(|n| std::fs::read_to_string(format!("{output}/part-{n:05}")).unwrap());
     let text: String = parts.collect();
     let lines: Vec<&str> = text.lines().collect();
@@ -95,10 +88,7 @@ fn sorted_result_files_are_in_order() {
 #[test]
 fn run_prints_json_report() {
     let folder = Folder::of_the_book(2, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
-    let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output, "--json"];
-    let report = run(&args).ok().json();
+    let report = folder.run("word-count", &["--json"]).ok().json();
     assert_eq!((&report["maps"], &report["reduces"]), (&2.into(), &10.into()), "{report}");
     assert_eq!(report["processes_started_again"], 0);
     assert_eq!(report["bytes_in"], book().len());
@@ -107,19 +97,17 @@ fn run_prints_json_report() {
 #[test]
 fn run_clears_output_folder_only_with_force() {
     let folder = Folder::of_the_book(1, 1);
-    let pattern = folder.pattern();
     let output = folder.output();
     std::fs::create_dir(&output).unwrap();
     std::fs::write(format!("{output}/old"), "old").unwrap();
-    let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
-    let refused = run(&args);
+    let refused = folder.run("word-count", &[]);
     assert!(!refused.stderr.contains("--force"), "{refused:?}");
     refused.fails_last(2, &[&output, "not empty", "\"old\"", "new folder"]);
     assert!(std::fs::exists(format!("{output}/old")).unwrap());
-    run(&[&args[..], &["--force"]].concat()).ok();
+    folder.run("word-count", &["--force"]).ok();
     folder.assert_is_done("word-count", &[]);
     assert!(!std::fs::exists(format!("{output}/old")).unwrap());
-    run(&args).fails_last(2, &[&output, "results of a job", "--force"]);
+    folder.run("word-count", &[]).fails_last(2, &[&output, "results of a job", "--force"]);
 }
 
 #[test]
@@ -164,13 +152,12 @@ fn rejected_run_deletes_no_inputs_or_results() {
     // the limit.
     std::fs::write(folder.input(0), "x".repeat(95_000)).unwrap();
     std::fs::write(folder.input(1), "").unwrap();
-    let output = folder.output();
-    let many = ["--split-bytes", "1", "--reducers", "10000"];
-    let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output, "--force"];
-    run(&[&args[..], &many].concat()).fails_last(1, &["at most 100000 tasks"]);
+    folder
+        .run("word-count", &["--force", "--split-bytes", "1", "--reducers", "10000"])
+        .fails_last(1, &["at most 100000 tasks"]);
     let nowhere = folder.dir.path().join("nowhere");
-    let mut command = Command::new(PROGRAM);
-    let ran = start_command(command.args(args).env("TMPDIR", &nowhere)).end();
+    let mut command = folder.command(PROGRAM, "word-count", &["--force"]);
+    let ran = start_command(command.env("TMPDIR", &nowhere)).end();
     ran.fails_last(2, &["temporary folder", nowhere.to_str().unwrap()]);
     assert!(std::fs::exists(old).unwrap());
 }
@@ -181,10 +168,7 @@ fn rejected_run_deletes_no_inputs_or_results() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_ends_while_child_process_of_job_lives() {
     let folder = Folder::of_the_book(2, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
-    let args = ["run", "--job", "clumsy", "--arg", "how=process stays", "--input", &pattern];
-    let mut running = start(OWN_JOBS, &[&args[..], &["--output", &output]].concat());
+    let mut running = folder.start_clumsy("process stays", &[]);
     running.wait();
     running.end().ok();
 }
@@ -194,10 +178,7 @@ fn run_ends_while_child_process_of_job_lives() {
 #[test]
 fn run_forwards_large_output_of_job() {
     let folder = Folder::of_the_book(2, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
-    let args = ["run", "--job", "clumsy", "--arg", "how=prints", "--input", &pattern, "--json"];
-    let mut running = start(OWN_JOBS, &[&args[..], &["--output", &output]].concat());
+    let mut running = folder.start_clumsy("prints", &["--json"]);
     running.wait();
     let ran = running.end().ok();
     let report = ran.json();
@@ -212,11 +193,8 @@ fn run_forwards_large_output_of_job() {
 #[test]
 fn run_accepts_output_before_ready_line() {
     let folder = Folder::of_the_book(2, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
-    let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
-    let mut command = Command::new(OWN_JOBS);
-    let ran = start_command(command.args(args).env("GREETING", "good\nmorning, ")).end();
+    let mut command = folder.command(OWN_JOBS, "word-count", &[]);
+    let ran = start_command(command.env("GREETING", "good\nmorning, ")).end();
     // `run` prints the lines of its processes as they arrive, so other lines may appear between the
     // expected ones.
     let stderr = ran.ok().stderr;
@@ -239,15 +217,9 @@ fn run_accepts_paths_with_parent_folders() {
 #[cfg_attr(not(target_os = "linux"), ignore = "it needs /dev/full")]
 fn command_fails_if_stdout_is_full() {
     let folder = Folder::of_the_book(1, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-    let ran = Command::new(PROGRAM)
-        .args(["run", "--job", "word-count", "--input", &pattern, "--output", &output])
-        .stdin(Stdio::null())
-        .stdout(full)
-        .output()
-        .unwrap();
+    let mut command = folder.command(PROGRAM, "word-count", &[]);
+    let ran = command.stdin(Stdio::null()).stdout(full).output().unwrap();
     let stderr = String::from_utf8(ran.stderr).unwrap();
     assert_eq!(ran.status.code(), Some(2), "{stderr}");
     assert!(stderr.contains("error: the job is done: cannot write to stdout"), "{stderr}");
@@ -259,17 +231,11 @@ fn command_fails_if_stdout_is_full() {
 #[test]
 fn run_continues_with_closed_stderr() {
     let folder = Folder::of_the_book(2, 1);
-    let pattern = folder.pattern();
-    let output = folder.output();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let status = Command::new(PROGRAM)
-        .args(["run", "--job", "word-count", "--input", &pattern, "--output", &output])
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(writer)
-        .status()
-        .unwrap();
+    let mut command = folder.command(PROGRAM, "word-count", &[]);
+    let status =
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(writer).status().unwrap();
     assert_eq!(status.code(), Some(0));
     folder.assert_is_done("word-count", &[]);
 }

@@ -1,7 +1,5 @@
 //! Tests of a coordinator, a worker and clients with `--tls`.
 
-use std::process::Command;
-
 use test_support::Process;
 
 use super::cluster::Cluster;
@@ -37,7 +35,5 @@ fn job_runs_over_tls() {
 #[test]
 fn run_ignores_certificate_in_the_environment() {
     let folder = Folder::of_the_book(1, 1);
-    let args =
-        ["run", "--job", "word-count", "--input", &folder.pattern(), "--output", &folder.output()];
-    start_command(Command::new(PROGRAM).args(args).env("RAFT_TLS", "missing")).end().ok();
+    start_command(folder.command(PROGRAM, "word-count", &[]).env("RAFT_TLS", "missing")).end().ok();
 }

@@ -97,9 +97,7 @@ fn leader_sends_up_to_date_peer_nothing_on_disconnect() {
 /// A leader that has compacted the entries that node 3 lacks. It has requested a snapshot transfer
 /// to node 3.
 fn leader_that_sends_a_snapshot_to_3() -> Replica {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     for command in ["a", "b", "c"] {
         leader.propose(command);
     }
@@ -155,8 +153,7 @@ fn follower_reports_committed_entries_to_new_leader() {
 /// compacted, so they match the leader's.
 #[test]
 fn append_starting_before_compaction_point_is_acknowledged() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
+    let options = with_limits(|limits| limits.kept_entries_max = 0);
     let disk = Disk::with_log(voters(3), &[1; 6], 1, 5);
     let mut follower = Replica::start(options, disk);
     follower.read_all();

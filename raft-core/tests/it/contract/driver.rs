@@ -394,10 +394,10 @@ fn restart_restores_the_snapshot_before_applying_entries() {
 
 #[test]
 fn only_durable_entries_leave_the_memory_tail() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.tail_bytes_max = 300;
-    options.limits.inflight_messages_max = 1;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| {
+        limits.tail_bytes_max = 300;
+        limits.inflight_messages_max = 1;
+    });
     for command in ["a", "b", "c", "d"] {
         leader.propose(command);
     }

@@ -33,8 +33,7 @@ impl Survivors {
     /// A cluster of `count` nodes after the leader's death. Follower `lag` lacks the leader's last
     /// entry.
     fn of(count: u64, lag: Option<u64>) -> Survivors {
-        let mut cluster = Cluster::of(count);
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_1(count);
         cluster.run(100);
         cluster.cut.extend(lag.map(|lag| (1, lag)));
         cluster.at(1).propose("a");
@@ -452,8 +451,7 @@ fn election_after_disconnect_waits_for_the_leaders_lease() {
 /// Without a pre-vote, an early election would depose a leader that is alive.
 #[test]
 fn disconnect_starts_no_election_without_pre_vote() {
-    let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
-    let mut follower = Replica::start(options, Disk::empty(voters(3)));
+    let mut follower = Replica::start(no_pre_vote(), Disk::empty(voters(3)));
     follower.receive_in(1, 2, heartbeat(0, 1));
     follower.persist_all();
     follower.sent.clear();

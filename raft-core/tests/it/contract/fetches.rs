@@ -1,14 +1,13 @@
 //! The node says which fetches it still needs, and checks their answers.
 
-use raft_core::{Fetched, Input, NodeId, Options};
+use raft_core::{Fetched, Input};
 
 use crate::harness::*;
 
 /// Returns a leader that has asked the disk for the entries from index 2 on, to send them to node 3.
 /// The entries up to index 3 have term 1, and the entry at index 4 has term 2.
 fn leader_that_fetches_for_a_peer() -> Replica {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
+    let options = with_limits(|limits| limits.kept_entries_max = 0);
     let mut leader = Replica::start(options, Disk::with_log(voters(3), &[1, 1, 1, 2], 2, 4));
     leader.read_all();
     leader.elect();

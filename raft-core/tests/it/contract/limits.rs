@@ -11,16 +11,6 @@ use crate::harness::*;
 /// The size with which an entry counts towards the limits, if its command has one byte.
 const COST: usize = Entry::OVERHEAD_BYTES + 1;
 
-fn options(limit: impl Fn(&mut Limits)) -> Options {
-    let mut options = Options::new(NodeId(1));
-    limit(&mut options.limits);
-    options
-}
-
-fn leader_with(limit: impl Fn(&mut Limits)) -> Replica {
-    Replica::leader(options(limit), Disk::empty(voters(3)))
-}
-
 /// Proposes `count` commands of one byte without a drain in between.
 fn propose_at_once(leader: &mut Replica, count: usize) {
     for _ in 0..count {
@@ -46,24 +36,24 @@ fn proposals_until_busy(leader: &mut Replica) -> usize {
 
 #[test]
 fn a_message_is_limited_in_entries() {
-    let mut leader = leader_with(|limits| limits.message_entries_max = 3);
+    let mut leader = Replica::leader_with(|limits| limits.message_entries_max = 3);
     propose_at_once(&mut leader, 7);
     assert_eq!(leader.appends_to(2), [vec![2, 3, 4], vec![5, 6, 7], vec![8]]);
 }
 
 #[test]
 fn a_message_is_limited_in_bytes_but_holds_at_least_one_entry() {
-    let mut leader = leader_with(|limits| limits.message_bytes_max = 2 * COST);
+    let mut leader = Replica::leader_with(|limits| limits.message_bytes_max = 2 * COST);
     propose_at_once(&mut leader, 5);
     assert_eq!(leader.appends_to(2), [vec![2, 3], vec![4, 5], vec![6]]);
-    let mut leader = leader_with(|limits| limits.message_bytes_max = 1);
+    let mut leader = Replica::leader_with(|limits| limits.message_bytes_max = 1);
     propose_at_once(&mut leader, 2);
     assert_eq!(leader.appends_to(2), [[2], [3]]);
 }
 
 #[test]
 fn window_is_limited_in_messages_and_moves_with_answers() {
-    let mut leader = leader_with(|limits| {
+    let mut leader = Replica::leader_with(|limits| {
         limits.inflight_messages_max = 2;
         limits.message_entries_max = 1;
     });
@@ -82,7 +72,7 @@ fn window_is_limited_in_messages_and_moves_with_answers() {
 
 #[test]
 fn window_is_limited_in_bytes_and_moves_with_answers() {
-    let mut leader = leader_with(|limits| {
+    let mut leader = Replica::leader_with(|limits| {
         limits.inflight_bytes_max = 2 * COST;
         limits.message_entries_max = 1;
     });
@@ -94,7 +84,7 @@ fn window_is_limited_in_bytes_and_moves_with_answers() {
 
 #[test]
 fn uncommitted_entries_are_limited_in_number() {
-    let mut leader = leader_with(|limits| limits.uncommitted_entries_max = 3);
+    let mut leader = Replica::leader_with(|limits| limits.uncommitted_entries_max = 3);
     assert_eq!(proposals_until_busy(&mut leader), 3);
     leader.persist_all();
     leader.receive(2, accepted(3));
@@ -104,7 +94,7 @@ fn uncommitted_entries_are_limited_in_number() {
 
 #[test]
 fn uncommitted_entries_are_limited_in_bytes() {
-    let mut leader = leader_with(|limits| limits.uncommitted_bytes_max = 3 * COST);
+    let mut leader = Replica::leader_with(|limits| limits.uncommitted_bytes_max = 3 * COST);
     assert_eq!(proposals_until_busy(&mut leader), 3);
     leader.persist_all();
     leader.receive(2, accepted(3));
@@ -113,13 +103,13 @@ fn uncommitted_entries_are_limited_in_bytes() {
 
 #[test]
 fn one_proposal_is_always_taken_however_long() {
-    let mut leader = leader_with(|limits| limits.uncommitted_bytes_max = 1);
+    let mut leader = Replica::leader_with(|limits| limits.uncommitted_bytes_max = 1);
     assert_eq!(proposals_until_busy(&mut leader), 1);
 }
 
 #[test]
 fn leader_refuses_proposals_when_unwritten_entries_fill_tail() {
-    let mut leader = leader_with(|limits| limits.tail_bytes_max = 4 * COST);
+    let mut leader = Replica::leader_with(|limits| limits.tail_bytes_max = 4 * COST);
     assert_eq!(proposals_until_busy(&mut leader), 4);
     // The entries are committed because both followers have them, but the leader has not written
     // them yet.
@@ -135,7 +125,7 @@ fn leader_refuses_proposals_when_unwritten_entries_fill_tail() {
 fn a_long_proposal_costs_its_own_length_and_no_more() {
     let long = || vec![7; 100].into();
     let cost = Entry::OVERHEAD_BYTES + 100;
-    let mut leader = leader_with(|limits| limits.tail_bytes_max = 3 * cost);
+    let mut leader = Replica::leader_with(|limits| limits.tail_bytes_max = 3 * cost);
     for _ in 0..3 {
         assert!(leader.node.propose(long()).is_ok());
     }
@@ -145,7 +135,7 @@ fn a_long_proposal_costs_its_own_length_and_no_more() {
 #[test]
 fn follower_drops_appends_when_unwritten_entries_fill_tail() {
     let mut follower =
-        Replica::start(options(|limits| limits.tail_bytes_max = 300), Disk::empty(voters(3)));
+        Replica::start(with_limits(|limits| limits.tail_bytes_max = 300), Disk::empty(voters(3)));
     let long = |index| Entry::command(id(1, index), vec![7; 36]);
     follower.receive_in(1, 2, append(id(0, 0), (1..=5).map(long).collect(), 0));
     assert_eq!(follower.node.last(), id(1, 3), "three entries of 100 bytes fill it");
@@ -162,8 +152,7 @@ fn follower_drops_appends_when_unwritten_entries_fill_tail() {
 
 #[test]
 fn dropped_appends_are_sent_again() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.at(2).options.limits.tail_bytes_max = 3 * COST;
     cluster.restart(2);
     cluster.run(500);
@@ -178,7 +167,7 @@ fn dropped_appends_are_sent_again() {
 #[test]
 fn one_entry_always_fits_into_the_tail() {
     let mut follower =
-        Replica::start(options(|limits| limits.tail_bytes_max = 1), Disk::empty(voters(3)));
+        Replica::start(with_limits(|limits| limits.tail_bytes_max = 1), Disk::empty(voters(3)));
     for index in 0..3 {
         let previous = id(u64::from(index > 0), index);
         follower.receive_in(1, 2, append(previous, entries(index, &[1]), 0));
@@ -190,7 +179,7 @@ fn one_entry_always_fits_into_the_tail() {
 #[test]
 fn tail_limit_of_zero_holds_one_unwritten_entry() {
     let mut follower =
-        Replica::start(options(|limits| limits.tail_bytes_max = 0), Disk::empty(voters(3)));
+        Replica::start(with_limits(|limits| limits.tail_bytes_max = 0), Disk::empty(voters(3)));
     follower.receive_in(1, 2, append(id(0, 0), entries(0, &[1]), 0));
     follower.receive(2, append(id(1, 1), entries(1, &[1]), 0));
     assert_eq!(follower.node.last(), id(1, 1));
@@ -204,7 +193,7 @@ fn tail_limit_of_zero_holds_one_unwritten_entry() {
 fn entries_that_fill_the_tail_exactly_are_taken() {
     let cost = entry(1, 1).cost_bytes();
     let limit = |limits: &mut Limits| limits.tail_bytes_max = 2 * cost;
-    let mut follower = Replica::start(options(limit), Disk::empty(voters(3)));
+    let mut follower = Replica::start(with_limits(limit), Disk::empty(voters(3)));
     follower.receive_in(1, 2, append(id(0, 0), entries(0, &[1]), 0));
     follower.receive(2, append(id(1, 1), entries(1, &[1, 1]), 0));
     assert_eq!(follower.node.last(), id(1, 2));
@@ -214,7 +203,7 @@ fn entries_that_fill_the_tail_exactly_are_taken() {
 #[test]
 fn truncated_entries_do_not_count_for_the_tail() {
     let limit = |limits: &mut Limits| limits.tail_bytes_max = 500;
-    let mut follower = Replica::start(options(limit), Disk::empty(voters(3)));
+    let mut follower = Replica::start(with_limits(limit), Disk::empty(voters(3)));
     follower.receive_in(1, 3, append(id(0, 0), entries(0, &[1]), 0));
     follower.receive_in(1, 3, append(id(1, 1), entries(1, &[1]), 0));
     for term in 2..100 {
@@ -233,7 +222,7 @@ fn truncated_entries_do_not_count_for_the_tail() {
 
 #[test]
 fn compacted_entries_leave_the_memory() {
-    let mut leader = leader_with(|limits| limits.kept_entries_max = 0);
+    let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     leader.propose("only-here");
     leader.persist_all();
     leader.receive(2, accepted(2));
@@ -247,7 +236,7 @@ fn compacted_entries_leave_the_memory() {
 
 #[test]
 fn applies_are_limited_in_entries() {
-    let mut leader = leader_with(|limits| limits.applying_entries_max = 2);
+    let mut leader = Replica::leader_with(|limits| limits.applying_entries_max = 2);
     leader.applies_at_once = false;
     propose_at_once(&mut leader, 5);
     leader.persist_all();
@@ -264,7 +253,7 @@ fn applies_are_limited_in_entries() {
 #[test]
 fn applies_are_limited_in_bytes() {
     for (bytes, handed_out) in [(2 * COST, 3), (1, 2)] {
-        let mut leader = leader_with(|limits| limits.applying_bytes_max = bytes);
+        let mut leader = Replica::leader_with(|limits| limits.applying_bytes_max = bytes);
         leader.applies_at_once = false;
         propose_at_once(&mut leader, 5);
         leader.persist_all();
@@ -278,7 +267,7 @@ fn applies_are_limited_in_bytes() {
 #[test]
 fn state_machine_gets_more_entries_while_there_is_room() {
     for (room, handed_out) in [(3 * COST, 4), (2 * COST, 3)] {
-        let mut leader = leader_with(|limits| limits.applying_bytes_max = room);
+        let mut leader = Replica::leader_with(|limits| limits.applying_bytes_max = room);
         leader.applies_at_once = false;
         for index in 2..=6 {
             leader.propose("x");
@@ -296,7 +285,7 @@ fn state_machine_gets_more_entries_while_there_is_room() {
 
 #[test]
 fn slow_state_machine_delays_no_commits_and_no_heartbeats() {
-    let mut leader = leader_with(|limits| limits.applying_entries_max = 1);
+    let mut leader = Replica::leader_with(|limits| limits.applying_entries_max = 1);
     leader.applies_at_once = false;
     propose_at_once(&mut leader, 5);
     leader.persist_all();
@@ -309,7 +298,7 @@ fn slow_state_machine_delays_no_commits_and_no_heartbeats() {
 
 #[test]
 fn the_entries_kept_behind_a_snapshot_are_limited_in_number() {
-    let mut leader = leader_with(|limits| limits.kept_entries_max = 3);
+    let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 3);
     propose_at_once(&mut leader, 9);
     leader.persist_all();
     leader.receive(2, accepted(10));
@@ -322,7 +311,7 @@ fn the_entries_kept_behind_a_snapshot_are_limited_in_number() {
 
 #[test]
 fn the_entries_kept_behind_a_snapshot_are_limited_in_bytes() {
-    let mut leader = leader_with(|limits| limits.kept_bytes_max = 2 * COST);
+    let mut leader = Replica::leader_with(|limits| limits.kept_bytes_max = 2 * COST);
     propose_at_once(&mut leader, 9);
     leader.persist_all();
     leader.receive(2, accepted(10));
@@ -332,7 +321,7 @@ fn the_entries_kept_behind_a_snapshot_are_limited_in_bytes() {
 
 #[test]
 fn a_write_is_limited_in_bytes_and_the_next_one_goes_on() {
-    let mut leader = leader_with(|limits| limits.write_bytes_max = 2 * COST);
+    let mut leader = Replica::leader_with(|limits| limits.write_bytes_max = 2 * COST);
     propose_at_once(&mut leader, 5);
     let mut written = Vec::new();
     while let Some(write) = &leader.write {
@@ -350,7 +339,7 @@ fn a_fetch_is_limited_like_a_message() {
         limits.message_bytes_max = 3 * (COST + 2);
     };
     let disk = Disk::with_log(voters(3), &[1; 10], 1, 0);
-    let mut leader = Replica::start(options(limits), disk);
+    let mut leader = Replica::start(with_limits(limits), disk);
     leader.elect();
     leader.receive(2, rejected(10, id(0, 0)));
     let fetch = leader.fetches[0];
@@ -363,7 +352,7 @@ fn a_fetch_is_limited_like_a_message() {
 fn a_fetch_for_the_state_machine_is_limited_like_its_batches() {
     let limits = |limits: &mut Limits| limits.applying_entries_max = 4;
     let disk = Disk::with_log(voters(3), &[1; 10], 1, 10);
-    let mut replica = Replica::start(options(limits), disk);
+    let mut replica = Replica::start(with_limits(limits), disk);
     assert_eq!((replica.fetches[0].first.0, replica.fetches[0].last.0), (1, 4));
     while !replica.fetches.is_empty() {
         replica.read_all();
@@ -377,7 +366,7 @@ fn options_that_prevent_progress_are_refused() {
         [|limits| limits.inflight_messages_max = 0, |limits| limits.inflight_bytes_max = 0];
     for limit in nothing {
         let restored = Restored::first_start(voters(3));
-        assert!(Node::new(options(limit), restored).is_err());
+        assert!(Node::new(with_limits(limit), restored).is_err());
     }
     let brief = |election_timeout| Options { election_timeout, ..Options::new(NodeId(1)) };
     assert!(Node::new(brief(ms(199)), Restored::first_start(voters(3))).is_err());
@@ -409,7 +398,7 @@ fn cluster_works_with_every_limit_at_its_minimum() {
     };
     let mut cluster = testing::Cluster::default();
     for id in 1..=3 {
-        cluster.add(Options { id: NodeId(id), seed: id, ..options(least) }, voters(3));
+        cluster.add(Options { id: NodeId(id), seed: id, ..with_limits(least) }, voters(3));
     }
     assert!(cluster.elect(S1));
     for _ in 0..5 {
@@ -447,7 +436,7 @@ fn answers_of_non_members_are_not_stored() {
 
 #[test]
 fn a_peer_that_needs_a_snapshot_is_sent_nothing_else() {
-    let mut leader = leader_with(|limits| limits.kept_entries_max = 0);
+    let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     propose_at_once(&mut leader, 9);
     leader.persist_all();
     leader.receive(2, accepted(10));

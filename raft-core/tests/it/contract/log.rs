@@ -1,7 +1,7 @@
 //! Tests which parts of the log the core keeps in memory: the newest entries, up to a limit, and
 //! the terms of all entries.
 
-use raft_core::{EntryId, LogIndex, Message, NodeId, Options, Restored, TermRuns};
+use raft_core::{EntryId, LogIndex, Message, Restored, TermRuns};
 
 use crate::harness::*;
 
@@ -48,8 +48,7 @@ fn memory_for_terms_does_not_grow_with_the_log() {
 
 #[test]
 fn older_entries_are_fetched_for_the_state_machine() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.tail_bytes_max = 200;
+    let options = with_limits(|limits| limits.tail_bytes_max = 200);
     let mut replica = Replica::start(options, Disk::empty(voters(3)));
     for index in 0..20 {
         let previous = id(u64::from(index > 0), index);

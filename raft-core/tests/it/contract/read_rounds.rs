@@ -72,15 +72,9 @@ fn answer(leader: &mut Replica, from: u64, round: u64) {
     leader.receive(from, Message::HeartbeatResponse { round, received: leader.node.commit() });
 }
 
-fn read(leader: &mut Replica) -> ReadId {
-    let id = leader.node.read_index().unwrap();
-    leader.drain();
-    id
-}
-
 /// Lets the leader measure a round trip of 32 ms, so its rounds are 2 ms apart.
 fn on_long_link(mut leader: Replica) -> Replica {
-    read(&mut leader);
+    leader.read();
     leader.tick(32);
     let round = leader.last_round(2).unwrap();
     leader.peers().into_iter().for_each(|peer| answer(&mut leader, peer, round));
@@ -93,7 +87,7 @@ fn on_long_link(mut leader: Replica) -> Replica {
 fn spaced_reads(leader: &mut Replica, count: usize) -> Vec<ReadId> {
     let next = |_| {
         leader.tick(2);
-        read(leader)
+        leader.read()
     };
     (0..count).map(next).collect()
 }
@@ -185,7 +179,7 @@ fn answer_confirms_only_reads_from_before_its_round() {
 #[test]
 fn each_overlapping_round_has_its_own_read_index() {
     let mut leader = on_long_link(Replica::leader_of(3));
-    let first = read(&mut leader);
+    let first = leader.read();
     leader.propose("a");
     leader.persist_all();
     leader.receive(2, accepted(2));
@@ -215,7 +209,7 @@ fn overlapping_rounds_need_both_majorities_of_a_change() {
 fn leader_asks_for_an_early_tick_only_while_a_read_waits() {
     let mut leader = on_long_link(Replica::leader_of(3));
     let periodic = leader.node.next_tick();
-    read(&mut leader);
+    leader.read();
     assert_eq!(leader.node.next_tick(), periodic);
     leader.tick(1);
     leader.receive(3, Message::ReadIndex { context: 70 });

@@ -1,6 +1,6 @@
 //! Invalid messages are refused and counted, so that an operator can see them.
 
-use raft_core::{Input, LogIndex, Message, NodeId, Options, Role, Term};
+use raft_core::{Input, LogIndex, Message, NodeId, Role, Term};
 
 use crate::harness::*;
 
@@ -85,8 +85,7 @@ fn a_second_leader_of_a_term_is_not_followed() {
 
 #[test]
 fn an_append_that_contradicts_the_compaction_point_is_refused() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
+    let options = with_limits(|limits| limits.kept_entries_max = 0);
     let disk = Disk::with_log(voters(3), &[1; 5], 1, 5);
     let mut follower = Replica::start(options, disk);
     follower.read_all();

@@ -1,14 +1,13 @@
 //! A restarted node fetches its committed entries from disk for the state machine.
 
-use raft_core::{Fetched, Input, NodeId, Options};
+use raft_core::{Fetched, Input};
 
 use crate::harness::*;
 
 /// Returns a restarted node with these committed entries. Its state machine is slow, and is given
 /// at most four entries at a time.
 fn restarted(terms: &[u64]) -> Replica {
-    let mut options = Options::new(NodeId(1));
-    options.limits.applying_entries_max = 4;
+    let options = with_limits(|limits| limits.applying_entries_max = 4);
     let disk = Disk::with_log(voters(3), terms, 2, terms.len() as u64);
     let mut replica = Replica::start(options, disk);
     replica.applies_at_once = false;

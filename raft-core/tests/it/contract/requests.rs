@@ -1,8 +1,8 @@
 //! Inputs, requests, and the outcomes of proposals.
 
 use raft_core::{
-    EntryId, Envelope, FetchId, Fetched, HardState, Incarnation, Input, LogIndex, Message, NodeId,
-    Options, ProposeError, Role, SnapshotOutcome, Term, WriteId,
+    EntryId, Envelope, FetchId, Fetched, HardState, Input, LogIndex, Message, NodeId, Options,
+    ProposeError, Role, SnapshotOutcome, Term, WriteId,
 };
 
 use crate::harness::*;
@@ -34,18 +34,14 @@ fn refused_proposal_without_leadership_has_no_effect() {
 
 #[test]
 fn a_proposal_that_is_too_large_does_nothing() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.command_bytes_max = 3;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| limits.command_bytes_max = 3);
     leader.propose("abc");
     assert_eq!(refused(&mut leader, "abcd"), ProposeError::TooLarge { len: 4, max: 3 });
 }
 
 #[test]
 fn a_proposal_that_finds_the_node_busy_does_nothing() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.uncommitted_entries_max = 1;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| limits.uncommitted_entries_max = 1);
     leader.propose("a");
     assert_eq!(refused(&mut leader, "b"), ProposeError::Busy);
 }
@@ -150,14 +146,7 @@ fn invalid_envelopes(term: u64) -> Vec<Envelope> {
         }
     }
     let envelopes = messages.into_iter().flat_map(|message| {
-        [1, 2, 3, 99].map(|from| Envelope {
-            from: NodeId(from),
-            incarnation: Incarnation(0),
-            is_meant: true,
-            to: NodeId(1),
-            term: Term(term),
-            message: message.clone(),
-        })
+        [1, 2, 3, 99].map(|from| envelope(NodeId(from), NodeId(1), Term(term), message.clone()))
     });
     envelopes.collect()
 }

@@ -113,9 +113,7 @@ fn compaction_that_the_node_never_asked_for_is_counted() {
 
 /// Returns a leader that applies early. Its only entry in memory, at index 2, is not drained yet.
 fn leader_before_a_drain() -> Replica {
-    let mut options = Options::new(NodeId(1));
-    options.limits.tail_bytes_max = 1;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| limits.tail_bytes_max = 1);
     leader.node.set_early_apply(true);
     leader.node.propose("x".into()).unwrap();
     leader

@@ -42,6 +42,13 @@ impl Cluster {
         Cluster::new((1..=count).map(start))
     }
 
+    /// A cluster of `count` voters that have elected node 1.
+    pub(crate) fn led_by_1(count: u64) -> Cluster {
+        let mut cluster = Cluster::of(count);
+        cluster.elect(1);
+        cluster
+    }
+
     /// A cluster of nodes that start with these logs. Each log is given by the terms of its
     /// entries, and the first log belongs to node 1.
     pub(crate) fn with_logs(logs: &[&[u64]], term: u64, commit: u64) -> Cluster {

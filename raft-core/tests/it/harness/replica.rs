@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use raft_core::{
-    AppendOutcome, Applies, ChangeOutcome, Effects, Entry, EntryId, Envelope, Fetch, Input,
-    LogIndex, Message, Node, NodeId, Options, Read, Role, SendSnapshot, SnapshotMeta, Term, Write,
+    AppendOutcome, Applies, ChangeOutcome, Effects, Entry, EntryId, Envelope, Fetch, Input, Limits,
+    LogIndex, Message, Node, NodeId, Options, Read, ReadId, Role, SendSnapshot, SnapshotMeta, Term,
+    Write,
 };
 
-use super::{Disk, GRANTED, accepted, envelope, ms, snapshot, voters};
+use super::{Disk, GRANTED, accepted, envelope, ms, snapshot, voters, with_limits};
 
 /// A node with its disk, and the effects that the node has returned. A test can remove the effects
 /// that it has checked.
@@ -87,6 +88,11 @@ impl Replica {
         Replica::leader(Options::new(NodeId(1)), Disk::empty(voters(count)))
     }
 
+    /// Like [`Replica::leader_of`], with three voters and changed limits.
+    pub(crate) fn leader_with(change: impl Fn(&mut Limits)) -> Replica {
+        Replica::leader(with_limits(change), Disk::empty(voters(3)))
+    }
+
     /// Starts a replica that wins an election. All peers have acknowledged its first entry.
     pub(crate) fn leader(options: Options, disk: Disk) -> Replica {
         let mut replica = Replica::start(options, disk);
@@ -162,6 +168,12 @@ impl Replica {
 
     pub(crate) fn propose(&mut self, command: &str) -> EntryId {
         let id = self.node.propose(command.to_owned().into()).expect("a leader with room");
+        self.drain();
+        id
+    }
+
+    pub(crate) fn read(&mut self) -> ReadId {
+        let id = self.node.read_index().expect("the node accepts the read");
         self.drain();
         id
     }
@@ -249,20 +261,9 @@ impl Replica {
 
     /// The indexes of the entries in each AppendEntries to `to`.
     pub(crate) fn appends_to(&self, to: u64) -> Vec<Vec<u64>> {
-        let appends = self.sent_to(to).into_iter().filter_map(|message| match message {
-            Message::AppendEntries { entries, .. } => {
-                Some(entries.iter().map(|entry| entry.id.index.0).collect())
-            }
-            Message::PreVote { .. }
-            | Message::PreVoteResponse { .. }
-            | Message::RequestVote { .. }
-            | Message::VoteResponse { .. }
-            | Message::AppendResponse(_)
-            | Message::Heartbeat { .. }
-            | Message::HeartbeatResponse { .. }
-            | Message::TimeoutNow
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. } => None,
+        let appends = self.sent_to(to).into_iter().filter_map(|message| {
+            let Message::AppendEntries { entries, .. } = message else { return None };
+            Some(entries.iter().map(|entry| entry.id.index.0).collect())
         });
         appends.collect()
     }
@@ -282,18 +283,9 @@ impl Replica {
     /// The round number in the latest heartbeat to `to`. The heartbeats that a leader sends to all
     /// peers at the same time have the same number.
     pub(crate) fn last_round(&self, to: u64) -> Option<u64> {
-        self.sent_to(to).iter().rev().find_map(|message| match message {
-            Message::Heartbeat { round, .. } => *round,
-            Message::PreVote { .. }
-            | Message::PreVoteResponse { .. }
-            | Message::RequestVote { .. }
-            | Message::VoteResponse { .. }
-            | Message::AppendEntries { .. }
-            | Message::AppendResponse(_)
-            | Message::HeartbeatResponse { .. }
-            | Message::TimeoutNow
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. } => None,
+        self.sent_to(to).into_iter().rev().find_map(|message| {
+            let Message::Heartbeat { round, .. } = message else { return None };
+            round
         })
     }
 

@@ -50,8 +50,7 @@ fn leader_commits_an_entry_before_its_own_disk_has_it() {
 /// If the leader dies before its own write completes, the next leader still has the entry (§5.4.3).
 #[test]
 fn entry_on_followers_disks_survives_the_leaders_crash() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.at(1).propose("a");
     cluster.deliver();
     for node in [2, 3] {

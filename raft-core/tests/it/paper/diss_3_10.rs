@@ -280,8 +280,7 @@ fn a_target_campaigns_at_once_and_without_a_pre_vote() {
 /// `transfer`, since the leader did not ask for this campaign.
 #[test]
 fn campaign_after_a_failed_transfer_is_an_ordinary_one() {
-    let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
-    let mut target = follower(options, voters(3));
+    let mut target = follower(no_pre_vote(), voters(3));
     target.receive(2, Message::TimeoutNow);
     target.persist();
     target.sent.clear();

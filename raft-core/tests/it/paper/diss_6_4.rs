@@ -9,12 +9,6 @@ use raft_core::{
 
 use crate::harness::*;
 
-pub(super) fn read(replica: &mut Replica) -> ReadId {
-    let id = replica.node.read_index().expect("the node accepts the read");
-    replica.drain();
-    id
-}
-
 pub(super) fn confirmed(id: ReadId, index: u64) -> Read {
     Read { id, index: Ok(LogIndex(index)) }
 }
@@ -56,7 +50,7 @@ pub(super) fn denied(context: u64) -> Message {
 fn read_waits_for_a_majority_to_answer_its_heartbeat_round() {
     for (count, answers) in [(2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)] {
         let mut leader = Replica::leader_of(count);
-        let id = read(&mut leader);
+        let id = leader.read();
         for peer in leader.peers() {
             assert_eq!(leader.sent_to(peer), [heartbeat(1, round(&leader))], "at once, to all");
         }
@@ -78,7 +72,7 @@ fn read_is_not_confirmed_by_a_round_that_started_earlier() {
     let mut leader = Replica::leader_of(3);
     leader.tick(100);
     let under_way = round(&leader);
-    let id = read(&mut leader);
+    let id = leader.read();
     let own = round(&leader);
     assert!(own > under_way, "the read does not wait for the periodic round");
     answer(&mut leader, 2, under_way);
@@ -93,9 +87,9 @@ fn read_is_not_confirmed_by_a_round_that_started_earlier() {
 #[test]
 fn reads_that_arrive_during_a_round_share_the_next_one() {
     let mut leader = Replica::leader_of(3);
-    let first = read(&mut leader);
+    let first = leader.read();
     let under_way = round(&leader);
-    let later: Vec<ReadId> = (0..1000).map(|_| read(&mut leader)).collect();
+    let later: Vec<ReadId> = (0..1000).map(|_| leader.read()).collect();
     assert_eq!(round(&leader), under_way, "the later reads start no round of their own");
     assert_eq!(leader.sent_to(2).len(), 1);
     answer(&mut leader, 2, under_way);
@@ -122,12 +116,12 @@ fn reads_that_arrive_during_a_round_share_the_next_one() {
 #[test]
 fn periodic_heartbeat_confirms_waiting_reads() {
     let mut leader = Replica::leader_of(3);
-    let first = read(&mut leader);
+    let first = leader.read();
     let lost = round(&leader);
-    let second = read(&mut leader);
+    let second = leader.read();
     leader.tick(100);
     assert_eq!(round(&leader), lost + 1);
-    let third = read(&mut leader);
+    let third = leader.read();
     assert_eq!(round(&leader), lost + 1);
     answer(&mut leader, 2, lost + 1);
     assert_eq!(reads(&mut leader), [confirmed(first, 1), confirmed(second, 1)]);
@@ -161,7 +155,7 @@ fn joint_configuration_confirms_reads_by_both_majorities() {
         );
         leader.persist_all();
         leader.sent.clear();
-        let id = read(&mut leader);
+        let id = leader.read();
         let round = round(&leader);
         for peer in answers {
             answer(&mut leader, *peer, round);
@@ -175,7 +169,7 @@ fn joint_configuration_confirms_reads_by_both_majorities() {
 fn learners_do_not_confirm_reads() {
     let members = Configuration::new([1, 2, 3].map(NodeId), [4, 5].map(NodeId));
     let mut leader = Replica::leader(Options::new(NodeId(1)), Disk::empty(members));
-    let id = read(&mut leader);
+    let id = leader.read();
     let round = round(&leader);
     answer(&mut leader, 4, round);
     answer(&mut leader, 5, round);
@@ -189,7 +183,7 @@ fn learners_do_not_confirm_reads() {
 #[test]
 fn answer_of_an_unnamed_incarnation_confirms_no_read() {
     let mut leader = Replica::leader_of(3);
-    let id = read(&mut leader);
+    let id = leader.read();
     let round = round(&leader);
     let received = LogIndex(1);
     let message = Message::HeartbeatResponse { round, received };
@@ -207,9 +201,9 @@ fn answer_of_an_unnamed_incarnation_confirms_no_read() {
 #[test]
 fn read_index_is_the_commit_index_when_its_round_starts() {
     let mut leader = Replica::leader_of(3);
-    let first = read(&mut leader);
+    let first = leader.read();
     let own = round(&leader);
-    let second = read(&mut leader);
+    let second = leader.read();
     leader.propose("a");
     leader.persist_all();
     leader.receive(2, accepted(2));
@@ -231,7 +225,7 @@ fn read_waits_for_a_commit_in_the_leaders_own_term() {
     leader.elect();
     leader.persist_all();
     assert_eq!(leader.node.commit(), LogIndex(1), "the leader may not know all committed entries");
-    let id = read(&mut leader);
+    let id = leader.read();
     for _ in 0..3 {
         leader.tick(100);
         let round = round(&leader);
@@ -259,7 +253,7 @@ fn answer_of_an_earlier_term_confirms_no_read() {
     leader.persist_all();
     leader.receive(2, accepted(2));
     assert_eq!(leader.node.commit(), LogIndex(2));
-    let id = read(&mut leader);
+    let id = leader.read();
     let round = round(&leader);
     let received = LogIndex(2);
     for term in 0..5 {
@@ -278,11 +272,11 @@ fn only_voter_confirms_reads_without_a_round() {
     let mut leader = Replica::start(Options::new(NodeId(1)), Disk::empty(members));
     leader.persist();
     assert_eq!(leader.node.role(), Role::Leader);
-    let early = read(&mut leader);
+    let early = leader.read();
     assert_eq!(reads(&mut leader), [], "the entry of its own term is not committed yet");
     leader.persist_all();
     assert_eq!(reads(&mut leader), [confirmed(early, 1)]);
-    let id = read(&mut leader);
+    let id = leader.read();
     assert_eq!(reads(&mut leader), [confirmed(id, 1)]);
 }
 
@@ -307,9 +301,9 @@ const ENDS: [(&str, End); 5] = [
 fn pending_reads_are_refused_when_the_leader_steps_down() {
     for (end, happens) in ENDS {
         let mut leader = Replica::leader_of(3);
-        let confirming = read(&mut leader);
+        let confirming = leader.read();
         leader.receive(3, Message::ReadIndex { context: 70 });
-        let waiting = read(&mut leader);
+        let waiting = leader.read();
         leader.receive(3, Message::ReadIndex { context: 71 });
         leader.sent.clear();
         happens(&mut leader);
@@ -331,7 +325,7 @@ fn pending_reads_are_refused_when_a_removed_leader_retires() {
     leader.drain();
     leader.persist_all();
     for index in 2..4 {
-        let id = read(&mut leader);
+        let id = leader.read();
         leader.receive(3, Message::ReadIndex { context: 70 + index });
         leader.sent.clear();
         leader.receive(2, accepted(index));
@@ -360,7 +354,7 @@ fn read_at_any_node_sees_earlier_acknowledged_commands() {
             cluster.deliver();
             (1..=4).for_each(|node| cluster.at(node).persist_all());
         }
-        let asked: Vec<ReadId> = (1..=4).map(|node| read(cluster.at(node))).collect();
+        let asked: Vec<ReadId> = (1..=4).map(|node| cluster.at(node).read()).collect();
         cluster.settle();
         for (node, id) in (1..).zip(asked) {
             assert_eq!(reads(cluster.at(node)), [confirmed(id, proposed.0)], "at {node}");
@@ -375,9 +369,9 @@ fn leader_limits_pending_reads_including_forwarded_ones() {
     let limits = Limits { reads_pending_max: 3, ..Limits::default() };
     let options = Options { limits, ..Options::new(NodeId(1)) };
     let mut leader = Replica::leader(options, Disk::empty(voters(3)));
-    read(&mut leader);
+    leader.read();
     leader.receive(2, Message::ReadIndex { context: 70 });
-    read(&mut leader);
+    leader.read();
     let under_way = round(&leader);
     leader.sent.clear();
     assert_eq!(leader.node.read_index(), Err(ReadError::Busy));
@@ -386,7 +380,7 @@ fn leader_limits_pending_reads_including_forwarded_ones() {
     assert_eq!(leader.sent_to(2), [busy]);
     answer(&mut leader, 3, under_way);
     assert_eq!(reads(&mut leader).len(), 1, "the round confirms the first read");
-    read(&mut leader);
+    leader.read();
     assert_eq!(leader.node.read_index(), Err(ReadError::Busy));
 }
 
@@ -400,7 +394,7 @@ fn new_incarnation_does_not_confirm_reads_for_the_old_one() {
     leader.node.change_membership(&target).unwrap();
     leader.drain();
     assert!(leader.node.configuration().is_joint());
-    let id = read(&mut leader);
+    let id = leader.read();
     let round = round(&leader);
     let received = LogIndex(2);
     let message = Message::HeartbeatResponse { round, received };
@@ -425,7 +419,7 @@ fn new_incarnation_does_not_confirm_reads_for_the_old_one() {
 fn an_acknowledgement_of_entries_confirms_no_read() {
     let mut leader = Replica::leader_of(3);
     leader.propose("a");
-    let id = read(&mut leader);
+    let id = leader.read();
     let matched = LogIndex(2);
     for peer in [2, 3] {
         leader.receive(peer, Message::AppendResponse(AppendOutcome::Accepted { matched }));
@@ -440,8 +434,7 @@ fn an_acknowledgement_of_entries_confirms_no_read() {
 /// to its heartbeats, and refuses the read.
 #[test]
 fn superseded_leader_confirms_no_read() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.run(100);
     cluster.partition(&[1]);
     cluster.at(2).time_out();
@@ -450,7 +443,7 @@ fn superseded_leader_confirms_no_read() {
     let leader = *cluster.leaders().iter().find(|leader| **leader != 1).expect("another one");
     cluster.at(leader).propose("new");
     cluster.settle();
-    let id = read(cluster.at(1));
+    let id = cluster.at(1).read();
     cluster.settle();
     assert_eq!(reads(cluster.at(1)), [], "node 1 has not learned of the new leader yet");
     cluster.heal();

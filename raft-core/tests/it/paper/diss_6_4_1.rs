@@ -5,6 +5,7 @@ use raft_core::{
     Role, Term, testing,
 };
 
+use super::diss_6_4::answer;
 use crate::harness::*;
 
 /// Leases that assume clocks without drift.
@@ -27,11 +28,6 @@ fn restarted() -> Replica {
 fn start_round(leader: &mut Replica) -> u64 {
     leader.tick(100);
     leader.last_round(2).expect("the leader has sent a round")
-}
-
-fn answer(leader: &mut Replica, from: u64, round: u64) {
-    let received = leader.node.last().index;
-    leader.receive(from, Message::HeartbeatResponse { round, received });
 }
 
 fn request_vote(transfer: bool) -> Message {
@@ -221,8 +217,7 @@ fn no_lease_for_the_rest_of_the_term_after_timeout_now() {
         assert_eq!(leader.node.read_by_lease(), None);
     }
     assert_eq!((leader.node.role(), leader.node.transferring()), (Role::Leader, None));
-    let asked = leader.node.read_index().unwrap();
-    leader.drain();
+    let asked = leader.read();
     let round = leader.last_round(2).unwrap();
     answer(&mut leader, 2, round);
     assert_eq!(
@@ -440,8 +435,7 @@ fn leader_without_quorum_refuses_reads_after_its_lease() {
     let mut leader = leader_of(3, EXACT);
     let round = start_round(&mut leader);
     answer(&mut leader, 2, round);
-    let asked = leader.node.read_index().unwrap();
-    leader.drain();
+    let asked = leader.read();
     leader.tick(500);
     leader.tick(100);
     assert_eq!((leader.node.role(), leader.node.read_by_lease()), (Role::Follower, None));

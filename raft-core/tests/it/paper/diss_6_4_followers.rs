@@ -6,9 +6,7 @@ use raft_core::{
 };
 
 use crate::harness::*;
-use crate::paper::diss_6_4::{
-    End, answer, answered, confirmed, denied, read, reads, refused, round,
-};
+use crate::paper::diss_6_4::{End, answer, answered, confirmed, denied, reads, refused, round};
 
 /// A node that follows node 2, the leader of term 1. Its log has one entry, which is committed.
 fn follower() -> Replica {
@@ -21,18 +19,9 @@ fn follower() -> Replica {
 
 /// The `context` of the latest read request to `leader`. The leader's answer must repeat it.
 fn asked(follower: &Replica, leader: u64) -> u64 {
-    let found = follower.sent_to(leader).into_iter().rev().find_map(|message| match message {
-        Message::ReadIndex { context } => Some(context),
-        Message::PreVote { .. }
-        | Message::PreVoteResponse { .. }
-        | Message::RequestVote { .. }
-        | Message::VoteResponse { .. }
-        | Message::AppendEntries { .. }
-        | Message::AppendResponse(_)
-        | Message::Heartbeat { .. }
-        | Message::HeartbeatResponse { .. }
-        | Message::TimeoutNow
-        | Message::ReadIndexResponse { .. } => None,
+    let found = follower.sent_to(leader).into_iter().rev().find_map(|message| {
+        let Message::ReadIndex { context } = message else { return None };
+        Some(context)
     });
     found.expect("the follower has sent a read request")
 }
@@ -50,7 +39,7 @@ fn follower_gets_a_confirmed_read_index_from_its_leader() {
     assert_eq!(reads(&mut leader), [], "the read belongs to node 3");
 
     let mut follower = follower();
-    let id = read(&mut follower);
+    let id = follower.read();
     let context = asked(&follower, 2);
     assert_eq!(
         follower.sent,
@@ -105,7 +94,7 @@ fn followers_read_is_refused_when_its_leader_is_lost() {
     ];
     for (end, happens) in ends {
         let mut follower = follower();
-        let asked: [ReadId; 3] = core::array::from_fn(|_| read(&mut follower));
+        let asked: [ReadId; 3] = core::array::from_fn(|_| follower.read());
         happens(&mut follower);
         let lost = asked.map(|id| refused(id, ReadRefused::LostLeader));
         assert_eq!(reads(&mut follower), lost, "{end}");
@@ -115,7 +104,7 @@ fn followers_read_is_refused_when_its_leader_is_lost() {
 #[test]
 fn a_read_that_the_leader_refuses_is_refused() {
     let mut follower = follower();
-    let id = read(&mut follower);
+    let id = follower.read();
     let context = asked(&follower, 2);
     follower.receive(2, denied(context));
     assert_eq!(reads(&mut follower), [refused(id, ReadRefused::LostLeader)]);
@@ -126,7 +115,7 @@ fn a_read_that_the_leader_refuses_is_refused() {
 #[test]
 fn followers_read_may_take_three_long_round_trips() {
     let mut follower = follower();
-    let id = read(&mut follower);
+    let id = follower.read();
     let context = asked(&follower, 2);
     for _ in 0..10 {
         follower.tick(75);
@@ -141,9 +130,9 @@ fn followers_read_may_take_three_long_round_trips() {
 #[test]
 fn a_followers_read_is_refused_after_three_election_timeouts() {
     let mut follower = follower();
-    let first = read(&mut follower);
+    let first = follower.read();
     follower.tick(200);
-    let second = read(&mut follower);
+    let second = follower.read();
     // The follower still receives the leader's heartbeats. So it can refuse the read only because
     // of the timeout, and not for lack of a leader.
     for _ in 0..1_299 {
@@ -171,10 +160,10 @@ fn follower_limits_its_pending_reads() {
     follower.options.limits = limits;
     follower.crash();
     follower.receive(2, heartbeat(1, 1));
-    let asked: [ReadId; 3] = core::array::from_fn(|_| read(&mut follower));
+    let asked: [ReadId; 3] = core::array::from_fn(|_| follower.read());
     assert_eq!(follower.node.read_index(), Err(ReadError::Busy));
     follower.receive(2, answered(asked[1].0, 1));
-    read(&mut follower);
+    follower.read();
     assert_eq!(follower.node.read_index(), Err(ReadError::Busy));
 }
 
@@ -188,7 +177,7 @@ fn follower_reports_why_its_leader_refused_a_read() {
     ];
     for (outcome, expected) in outcomes {
         let mut follower = follower();
-        let id = read(&mut follower);
+        let id = follower.read();
         let context = asked(&follower, 2);
         follower.receive(2, Message::ReadIndexResponse { context, outcome });
         assert_eq!(reads(&mut follower), [refused(id, expected)]);
@@ -200,7 +189,7 @@ fn follower_reports_why_its_leader_refused_a_read() {
 #[test]
 fn read_confirmation_must_come_from_the_asked_leader_and_term() {
     let mut follower = follower();
-    let id = read(&mut follower);
+    let id = follower.read();
     let context = asked(&follower, 2);
     follower.receive(3, answered(context, 1));
     follower.receive_in(0, 2, answered(context, 1));
@@ -216,7 +205,7 @@ fn read_confirmation_must_come_from_the_asked_leader_and_term() {
 #[test]
 fn answer_in_a_later_term_confirms_no_earlier_read() {
     let mut follower = follower();
-    let id = read(&mut follower);
+    let id = follower.read();
     let context = asked(&follower, 2);
     for message in [heartbeat(1, 1), answered(context, 1)] {
         follower.node.step(Input::Receive(envelope(NodeId(2), NodeId(1), Term(2), message)));

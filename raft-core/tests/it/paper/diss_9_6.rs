@@ -1,6 +1,6 @@
 //! diss. §9.6 Preventing disruptions when a server rejoins the cluster: PreVote.
 
-use raft_core::{Message, NodeId, Options, Role, Term};
+use raft_core::{Message, Role, Term};
 
 use crate::harness::*;
 
@@ -123,8 +123,7 @@ fn pre_vote_answer_for_another_term_does_not_count() {
 
 #[test]
 fn without_pre_vote_a_follower_campaigns_at_once() {
-    let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
-    let mut replica = Replica::start(options, Disk::empty(voters(3)));
+    let mut replica = Replica::start(no_pre_vote(), Disk::empty(voters(3)));
     replica.time_out();
     assert_eq!((replica.node.role(), replica.node.term()), (Role::Candidate, Term(1)));
 }

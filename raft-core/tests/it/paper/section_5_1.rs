@@ -1,6 +1,6 @@
 //! §5.1 Raft basics.
 
-use raft_core::{LogIndex, Message, NodeId, Options, Role, Term, testing};
+use raft_core::{LogIndex, Message, NodeId, Role, Term, testing};
 
 use crate::harness::*;
 
@@ -113,10 +113,7 @@ fn later_term_turns_candidate_or_leader_into_follower() {
     assert_eq!((leader.node.role(), leader.node.term()), (Role::Follower, Term(9)));
     assert_eq!(leader.node.leader(), None);
 
-    let mut candidate = Replica::start(
-        Options { pre_vote: false, ..Options::new(NodeId(1)) },
-        Disk::empty(voters(3)),
-    );
+    let mut candidate = Replica::start(no_pre_vote(), Disk::empty(voters(3)));
     candidate.time_out();
     assert_eq!(candidate.node.role(), Role::Candidate);
     candidate.receive_in(9, 2, DENIED);

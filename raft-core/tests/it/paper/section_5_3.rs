@@ -305,8 +305,7 @@ fn figure_7_a_leader_makes_every_followers_log_like_its_own() {
 /// single slow follower will not impact performance."
 #[test]
 fn entry_is_committed_after_one_round_to_a_majority() {
-    let mut cluster = Cluster::of(5);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(5);
     cluster.run(300);
     cluster.collect();
     cluster.wire.clear();

@@ -7,9 +7,7 @@ use crate::harness::*;
 /// A leader of three nodes with six entries, of which the first five are compacted. Follower 2 has
 /// all entries, and follower 3 only the first one.
 fn leader_that_compacted() -> Replica {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     for command in ["a", "b", "c", "d", "e"] {
         leader.propose(command);
     }
@@ -120,8 +118,7 @@ fn snapshot_of_a_log_prefix_keeps_the_later_entries() {
 /// When the snapshot is installed, the leader continues with the entry after it.
 #[test]
 fn follower_gets_the_entries_after_the_snapshot() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.at(1).options.limits.kept_entries_max = 0;
     cluster.kill(3);
     for i in 0..10 {

@@ -23,8 +23,7 @@ fn new_leader_commits_an_empty_entry_of_its_term() {
 /// leader commits the entries of earlier leaders together with the first entry of its own term.
 #[test]
 fn entries_of_earlier_leaders_commit_without_a_new_command() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.cut.insert((2, 1));
     cluster.cut.insert((3, 1));
     cluster.at(1).propose("a");

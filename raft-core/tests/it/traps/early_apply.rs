@@ -58,8 +58,7 @@ fn former_leader_waits_for_its_disk_and_keeps_applied_entries() {
 
 #[test]
 fn snapshot_beyond_the_durable_log_compacts_nothing() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
+    let options = with_limits(|limits| limits.kept_entries_max = 0);
     let mut leader = early_leader(options);
     commit(&mut leader, "a");
     commit(&mut leader, "b");
@@ -75,8 +74,7 @@ fn snapshot_beyond_the_durable_log_compacts_nothing() {
 /// The votes for a candidate can arrive after a snapshot has replaced its log.
 #[test]
 fn new_leader_restores_a_snapshot_before_it_applies() {
-    let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
-    let mut replica = Replica::start(options, Disk::with_log(voters(3), &[1], 1, 0));
+    let mut replica = Replica::start(no_pre_vote(), Disk::with_log(voters(3), &[1], 1, 0));
     replica.node.set_early_apply(true);
     replica.time_out();
     replica.persist_all();

@@ -7,10 +7,6 @@ use raft_core::{
 
 use crate::harness::*;
 
-fn no_pre_vote() -> Options {
-    Options { pre_vote: false, ..Options::new(NodeId(1)) }
-}
-
 /// A node must not send a vote before it is durable (paper, Fig. 2).
 #[test]
 fn vote_is_not_sent_if_the_node_crashes_before_its_write() {
@@ -244,8 +240,7 @@ fn a_learner_never_campaigns() {
 /// which depose the leader.
 #[test]
 fn a_request_for_a_vote_does_not_depose_a_leader_that_is_heard() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.run(300);
     let term = cluster.at(1).node.term();
     for node in [1, 2, 3] {
@@ -299,8 +294,7 @@ fn status_shows_no_leader_that_is_no_longer_heard() {
 /// panics with `commit out of range`.
 #[test]
 fn wiped_follower_causes_no_panic_and_gets_no_commit_index() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     for i in 0..10 {
         cluster.at(1).propose(&i.to_string());
     }
@@ -328,8 +322,7 @@ fn wiped_follower_causes_no_panic_and_gets_no_commit_index() {
 #[test]
 fn follower_gets_acknowledged_entries_again_that_it_has_lost() {
     for has_new_commands in [false, true] {
-        let mut cluster = Cluster::of(3);
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_1(3);
         for i in 0..5 {
             cluster.at(1).propose(&i.to_string());
             cluster.settle();

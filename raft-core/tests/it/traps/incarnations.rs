@@ -89,8 +89,7 @@ fn wiped_disk_does_not_count_for_a_voter_not_heard_yet() {
 /// acknowledged entries that this candidate lacks. So its vote with the new disk must not count.
 #[test]
 fn vote_of_a_wiped_disk_does_not_count_for_an_unnamed_voter() {
-    let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
-    let mut candidate = Replica::start(options, Disk::empty(unnamed(&[1, 2, 3])));
+    let mut candidate = Replica::start(no_pre_vote(), Disk::empty(unnamed(&[1, 2, 3])));
     candidate.time_out();
     candidate.persist_all();
     candidate.receive_from_new(2, 1, GRANTED);

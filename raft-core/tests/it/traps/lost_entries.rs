@@ -96,8 +96,7 @@ fn damaged_node_starts_no_election() {
 /// Node 1 leads. Node 2 has acknowledged a command, and has restarted from an older copy of its disk.
 /// The nodes `down` have missed the command.
 fn after_old_copy(voters: u64, down: &[u64]) -> (Cluster, EntryId) {
-    let mut cluster = Cluster::of(voters);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(voters);
     cluster.run(300);
     let copy = cluster.at(2).disk.clone();
     down.iter().for_each(|id| cluster.kill(*id));

@@ -422,8 +422,7 @@ fn received_snapshot_replaces_uncommitted_configurations() {
 /// latest configuration in the log, instead of the one in force at the snapshot's index.
 #[test]
 fn snapshot_carries_the_configuration_at_its_own_index() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
+    let options = with_limits(|limits| limits.kept_entries_max = 0);
     let mut disk = Disk::with_log(configuration("1 2 3"), &[1; 5], 1, 5);
     disk.entries[1] = change_entry(1, 2, "1 2 3 +4");
     disk.entries[3] = change_entry(1, 4, "1 2 3 4 <1 <2 <3");
@@ -549,8 +548,7 @@ fn voter_of_an_uncommitted_configuration_in_between_campaigns() {
 #[test]
 fn waiting_change_does_not_keep_a_stranded_learner() {
     let stranded = Configuration::of_members(voters(3).voters().to_vec(), [], [incarnated(3, 7)]);
-    let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
-    let mut node = Replica::start(options, Disk::empty(stranded));
+    let mut node = Replica::start(no_pre_vote(), Disk::empty(stranded));
     node.time_out();
     node.persist_all();
     node.node.step(Input::Receive(envelope(NodeId(2), NodeId(1), node.node.term(), GRANTED)));

@@ -10,8 +10,7 @@ use crate::harness::*;
 /// Returns a cluster of `count` voters that all have one command, with node 1 as the leader. Also
 /// returns a copy of node 2's disk from before that command.
 fn with_copy(count: u64) -> (Cluster, Disk) {
-    let mut cluster = Cluster::of(count);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(count);
     cluster.run(300);
     let copy = cluster.at(2).disk.clone();
     cluster.at(1).propose("forgotten");
@@ -84,8 +83,7 @@ fn refilled_log_does_not_end_the_abstention() {
 #[test]
 fn excluded_node_gets_no_snapshot() {
     let (mut cluster, copy) = with_copy(3);
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
+    let options = with_limits(|limits| limits.kept_entries_max = 0);
     let mut leader = Replica::leader(options, cluster.at(1).disk.clone());
     leader.read_all();
     let mut node = Replica::start(Options::new(NodeId(2)), copy);

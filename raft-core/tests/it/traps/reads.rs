@@ -9,12 +9,6 @@ use raft_core::{
 
 use crate::harness::*;
 
-fn read(replica: &mut Replica) -> ReadId {
-    let id = replica.node.read_index().expect("the node accepts the read");
-    replica.drain();
-    id
-}
-
 fn with_lease(id: u64, clock_drift_ppm: u32) -> Options {
     Options { lease: Some(Lease { clock_drift_ppm }), ..Options::new(NodeId(id)) }
 }
@@ -60,7 +54,7 @@ fn new_leader_confirms_no_read_before_it_knows_all_commits() {
     cluster.at(leader).tick(100);
     cluster.deliver();
     let other = 5 - leader;
-    let asked = [leader, other].map(|node| (node, read(cluster.at(node))));
+    let asked = [leader, other].map(|node| (node, cluster.at(node).read()));
     assert_eq!(cluster.at(leader).node.read_by_lease(), None);
     cluster.settle();
     for (node, asked) in asked {
@@ -77,13 +71,13 @@ fn answer_from_before_a_restart_confirms_no_read() {
     let mut follower = Replica::first_of(3);
     follower.receive_in(1, 2, heartbeat(0, 1));
     follower.persist_all();
-    let former = read(&mut follower);
+    let former = follower.read();
     follower.options.seed += 1;
     follower.crash();
     // The leader and the term are the same as before the restart. So only the id of the read can
     // show that an answer belongs to a read from before the restart.
     follower.receive_in(1, 2, heartbeat(0, 2));
-    let asked: Vec<ReadId> = (0..10).map(|_| read(&mut follower)).collect();
+    let asked: Vec<ReadId> = (0..10).map(|_| follower.read()).collect();
     assert!(!asked.contains(&former));
     let context = former.0;
     let outcome = ReadOutcome::Confirmed(LogIndex(0));
@@ -98,11 +92,11 @@ fn restarted_node_with_the_same_seed_uses_new_read_ids() {
     let mut follower = Replica::first_of(3);
     follower.receive_in(1, 2, heartbeat(0, 1));
     follower.persist_all();
-    let former: Vec<ReadId> = (0..10).map(|_| read(&mut follower)).collect();
+    let former: Vec<ReadId> = (0..10).map(|_| follower.read()).collect();
     follower.now += ms(1);
     follower.crash();
     follower.receive_in(1, 2, heartbeat(0, 2));
-    let asked: Vec<ReadId> = (0..10).map(|_| read(&mut follower)).collect();
+    let asked: Vec<ReadId> = (0..10).map(|_| follower.read()).collect();
     assert!(former.iter().all(|id| !asked.contains(id)), "{former:?} {asked:?}");
     for ReadId(context) in former {
         let outcome = ReadOutcome::Confirmed(LogIndex(0));
@@ -121,7 +115,7 @@ fn refusal_of_an_old_heartbeat_confirms_no_read_after_restart() {
     leader.crash();
     leader.elect();
     leader.acknowledge(&[2, 3]);
-    let asked = read(&mut leader);
+    let asked = leader.read();
     leader.tick(100);
     leader.receive(2, Message::HeartbeatResponse { round: former, received: LogIndex(2) });
     assert_eq!((leader.node.term(), leader.reads.as_slice()), (Term(2), &[][..]));
@@ -151,7 +145,7 @@ fn heartbeat_rounds_start_at_a_new_number_after_a_restart() {
 fn read_needs_a_full_majority_for_any_number_of_voters() {
     for count in 2..=12 {
         let mut leader = Replica::leader_of(count);
-        let id = read(&mut leader);
+        let id = leader.read();
         let round = leader.last_round(2).unwrap();
         for (answers, peer) in (1..).zip(leader.peers()) {
             assert_eq!(leader.reads.is_empty(), answers <= count / 2, "{answers} of {count}");

@@ -1,6 +1,6 @@
 //! Replication and commitment.
 
-use raft_core::{Fetched, Incarnation, Input, LogIndex, Message, NodeId, Options, Replication};
+use raft_core::{Fetched, Input, LogIndex, Message, NodeId, Options, Replication};
 
 use crate::harness::*;
 
@@ -171,10 +171,10 @@ fn every_order_of_acknowledgements_commits_what_a_majority_has() {
 /// 0 as the term of the previous entry.
 #[test]
 fn after_compaction_the_previous_term_is_the_compacted_entrys() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
-    options.limits.inflight_messages_max = 1;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| {
+        limits.kept_entries_max = 0;
+        limits.inflight_messages_max = 1;
+    });
     leader.propose("a");
     leader.propose("b");
     leader.persist_all();
@@ -210,14 +210,7 @@ fn the_next_index_stays_above_the_match_index() {
     for message in
         [accepted(2), accepted(5), rejected(3, id(1, 2)), accepted(4), rejected(4, id(0, 0))]
     {
-        let envelope = raft_core::Envelope {
-            from: NodeId(2),
-            incarnation: Incarnation(0),
-            is_meant: true,
-            to: NodeId(1),
-            term: leader.node.term(),
-            message,
-        };
+        let envelope = envelope(S2, S1, leader.node.term(), message);
         leader.node.step(Input::Receive(envelope));
         check(&leader);
     }
@@ -290,10 +283,10 @@ fn unknown_follower_gets_the_snapshot_of_a_compacted_log() {
 #[test]
 fn lost_answer_about_compacted_entries_strands_no_follower() {
     for window in [1, 64] {
-        let mut options = Options::new(NodeId(1));
-        options.limits.kept_entries_max = 0;
-        options.limits.inflight_messages_max = window;
-        let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+        let mut leader = Replica::leader_with(|limits| {
+            limits.kept_entries_max = 0;
+            limits.inflight_messages_max = window;
+        });
         leader.propose("a");
         leader.persist_all();
         // Follower 3 has received entry 2, but its answer is lost. The other nodes commit all
@@ -319,9 +312,7 @@ fn lost_answer_about_compacted_entries_strands_no_follower() {
 /// A fault in raft-rs (#419) and tikv (#19593): buffers and logs never shrink.
 #[test]
 fn memory_is_given_back_after_a_burst() {
-    let mut options = Options::new(NodeId(1));
-    options.limits.tail_bytes_max = 100_000;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| limits.tail_bytes_max = 100_000);
     let size = |leader: &Replica| format!("{:?}", leader.node).len();
     let before = size(&leader);
     for _ in 0..50 {

@@ -4,10 +4,6 @@ use raft_core::{LogIndex, Message, NodeId, Options, Role, Term};
 
 use crate::harness::*;
 
-fn no_pre_vote() -> Options {
-    Options { pre_vote: false, ..Options::new(NodeId(1)) }
-}
-
 /// Several election timeouts pass before the first write of the only voter completes. The voter
 /// must stay in its term, and lead as soon as the write is durable.
 #[test]
@@ -61,8 +57,7 @@ fn run_with_stalled_disks(cluster: &mut Cluster, milliseconds: u64, stalled: &[u
 /// continue. The leader answers no client, and no other node is elected.
 #[test]
 fn leader_with_a_stalled_disk_transfers_its_leadership() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.run(500);
     cluster.at(1).propose("a");
     run_with_stalled_disks(&mut cluster, 450, &[1]);
@@ -98,8 +93,7 @@ fn leader_with_a_stalled_disk_transfers_its_leadership() {
 /// help, so the leader does not start one. It steps down after `write_stall_max`.
 #[test]
 fn leader_steps_down_after_write_stall_max_if_all_disks_stall() {
-    let mut cluster = Cluster::of(3);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1(3);
     cluster.run(500);
     cluster.at(1).propose("a");
     run_with_stalled_disks(&mut cluster, 4950, &[1, 2, 3]);

@@ -167,9 +167,7 @@ fn inconsistent_disk_is_a_restore_error() {
 
 /// A leader that has lost its connection to node 3 and has compacted the entries that node 3 lacks.
 fn leader_that_sends_a_snapshot_to_3() -> Replica {
-    let mut options = Options::new(NodeId(1));
-    options.limits.kept_entries_max = 0;
-    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     leader.propose("a");
     leader.persist_all();
     leader.receive(2, accepted(2));

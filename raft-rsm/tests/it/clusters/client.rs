@@ -1,20 +1,18 @@
 //! The client finds the leader, and reports `Maybe` only if a command may have taken effect.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::join_all;
 use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
-use raft_rsm::transport::{CallError, Connector};
-use raft_rsm::wire::{Request, read_request};
+use raft_rsm::transport::Connector;
 use raft_rsm::{
     Client, ClientError, ClientOptions, Consistency, MembershipChange, MembershipError, Runtime,
     TransferError,
 };
-use test_cluster::{Command, Counter, MemoryCluster};
+use test_cluster::{Command, Counter, Loses, Lossy, MemoryCluster};
 use test_support::eventually;
 
 use crate::runtimes::on_each_runtime;
@@ -35,48 +33,13 @@ on_each_runtime! {
 
 type On = Arc<dyn Runtime>;
 
-/// A connector that loses answers and counts calls.
-struct Lossy {
-    inner: Arc<dyn Connector>,
-    /// The number of answers that are still to be lost.
-    lose: AtomicU64,
-    calls: AtomicU64,
-}
-
-#[async_trait]
-impl Connector for Lossy {
-    async fn call(
-        &self,
-        to: NodeId,
-        request: Bytes,
-        deadline: Duration,
-    ) -> Result<Bytes, CallError> {
-        // The client also asks for the members. These requests are not counted.
-        let is_counted = read_request(&request) != Some(Request::Status);
-        self.calls.fetch_add(u64::from(is_counted), Ordering::SeqCst);
-        let proposes = request.get(1) == Some(&1);
-        let answer = self.inner.call(to, request, deadline).await?;
-        let lose = |left: u64| left.checked_sub(1);
-        // Only the answers to successful commands are lost. A successful answer has 1 in its second
-        // byte.
-        let done = proposes && answer.get(1) == Some(&1);
-        if done && self.lose.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose).is_ok() {
-            return Err(CallError::MaybeSent { to, reason: "the answer was lost".to_owned() });
-        }
-        Ok(answer)
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.inner.nodes()
-    }
-}
-
-fn lossy(cluster: &MemoryCluster, lose: u64, deadline: Duration) -> (Client<Counter>, Arc<Lossy>) {
-    let connector = Arc::new(Lossy {
-        inner: cluster.network.connector(),
-        lose: AtomicU64::new(lose),
-        calls: AtomicU64::new(0),
-    });
+fn lossy(
+    cluster: &MemoryCluster,
+    lose: usize,
+    deadline: Duration,
+) -> (Client<Counter>, Arc<Lossy>) {
+    let connector = Lossy::new(cluster.network.connector(), Loses::Responses);
+    connector.answers_to_lose.store(lose, Ordering::SeqCst);
     let mut options = ClientOptions::default();
     options.deadline = deadline;
     let client = Client::new(Arc::clone(&connector) as _, Arc::clone(&cluster.runtime), options);
@@ -160,7 +123,7 @@ fn propose_until_answered_reports_that_it_resent(runtime: On) {
         cluster.block_on(client.propose_until_answered(&Command::Inc)).expect("answered");
     assert!(answered.resent);
     assert_eq!(answered.response, 3);
-    connector.lose.store(0, Ordering::SeqCst);
+    connector.answers_to_lose.store(0, Ordering::SeqCst);
     let answered =
         cluster.block_on(client.propose_until_answered(&Command::Inc)).expect("answered");
     assert!(!answered.resent);

@@ -9,7 +9,7 @@ use raft_rsm::{Cluster, NodeId, block_on};
 use test_cluster::connect_options;
 use test_support::{Process, ProcessCluster, copy_dir, eventually, free_address, wait_until};
 
-use super::{Hosts, new_hosts, start_all};
+use super::{Hosts, new_hosts, running_hosts};
 use crate::http::client::Client;
 use crate::processes::{Programs, Run};
 
@@ -36,8 +36,7 @@ fn damage(hosts: &ProcessCluster, host: u64) {
 
 #[test]
 fn backup_of_all_groups_follows_unlisted_hosts_or_fails() {
-    let mut hosts = new_hosts(2);
-    start_all(&mut hosts, "");
+    let mut hosts = running_hosts(2);
     hosts.json("group create 1 --machine lengths --on 1,2");
     hosts.json("group create 2 --machine lengths --on 2");
     let list = hosts.first_members(1);
@@ -53,8 +52,7 @@ fn backup_of_all_groups_follows_unlisted_hosts_or_fails() {
 
 #[test]
 fn backup_with_a_host_down_saves_the_rest_as_incomplete() {
-    let mut hosts = new_hosts(2);
-    start_all(&mut hosts, "");
+    let mut hosts = running_hosts(2);
     create_marked_group(&hosts, "1");
     hosts.json("group create 2 --machine lengths --on 2");
     hosts.kill(2);
@@ -76,8 +74,7 @@ fn backup_with_a_host_down_saves_the_rest_as_incomplete() {
 
 #[test]
 fn backup_does_not_choose_between_a_group_and_its_old_copy() {
-    let mut hosts = new_hosts(2);
-    start_all(&mut hosts, "");
+    let mut hosts = running_hosts(2);
     create_marked_group(&hosts, "1");
     let [data, copy] = ["node1", "copy"].map(|it| hosts.dir().join(it));
     hosts.kill(1);
@@ -94,8 +91,7 @@ fn backup_does_not_choose_between_a_group_and_its_old_copy() {
 
 #[test]
 fn restore_on_a_drained_host_succeeds_with_a_warning() {
-    let mut hosts = new_hosts(2);
-    start_all(&mut hosts, "");
+    let hosts = running_hosts(2);
     create_marked_group(&hosts, "1");
     hosts.json("group backup 1 --to one");
     hosts.json("drain 1");
@@ -105,8 +101,7 @@ fn restore_on_a_drained_host_succeeds_with_a_warning() {
 
 #[test]
 fn drain_warns_if_it_uses_a_drained_host_again() {
-    let mut hosts = new_hosts(4);
-    start_all(&mut hosts, "");
+    let hosts = running_hosts(4);
     create_marked_group(&hosts, "1,2,3");
     hosts.json("drain 1");
     hosts.fails("drain 2", 0, "host 1 was drained");
@@ -114,8 +109,7 @@ fn drain_warns_if_it_uses_a_drained_host_again() {
 
 #[test]
 fn restore_keeps_a_group_whose_id_the_backup_has_destroyed() {
-    let mut hosts = new_hosts(1);
-    hosts.start_host(1, "");
+    let hosts = running_hosts(1);
     hosts.json("group create 1-2 --machine lengths --on 1");
     block_on(hosts.client().destroy(GroupId(1))).unwrap();
     hosts.json("group backup --all --to all");
@@ -129,8 +123,7 @@ fn restore_keeps_a_group_whose_id_the_backup_has_destroyed() {
 
 #[test]
 fn restore_of_all_groups_revives_no_destroyed_group() {
-    let mut hosts = new_hosts(2);
-    start_all(&mut hosts, "");
+    let mut hosts = running_hosts(2);
     create_marked_group(&hosts, "2");
     hosts.kill(2);
     let client =
@@ -149,8 +142,7 @@ fn restore_of_all_groups_revives_no_destroyed_group() {
 
 #[test]
 fn backup_passes_over_a_damaged_replica() {
-    let mut hosts = new_hosts(2);
-    start_all(&mut hosts, "");
+    let hosts = running_hosts(2);
     create_marked_group(&hosts, "1,2");
     let leader = eventually("a leader", || hosts.json("group show 1")["leader"].as_u64());
     damage(&hosts, leader);
@@ -163,8 +155,7 @@ fn backup_passes_over_a_damaged_replica() {
 
 #[test]
 fn damaged_survivor_gives_its_intact_part() {
-    let mut hosts = new_hosts(1);
-    hosts.start_host(1, "");
+    let mut hosts = running_hosts(1);
     create_marked_group(&hosts, "1");
     hosts.kill(1);
     damage(&hosts, 1);
@@ -183,8 +174,7 @@ fn damaged_survivor_gives_its_intact_part() {
 
 #[test]
 fn host_answers_probes_while_its_start_waits() {
-    let mut hosts = new_hosts(1);
-    hosts.start_host(1, "");
+    let mut hosts = running_hosts(1);
     hosts.json("group create 1 --machine <b>other --on 1");
     hosts.kill(1);
     fs::write(hosts.path(super::BLOCKS_START), "").unwrap();

@@ -1,11 +1,11 @@
 //! The state machine of the tests.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
 
-use raft_rsm::{Admission, Authorization, Context, SnapshotView, StateMachine};
+use raft_rsm::{Admission, Authorization, Context, StateMachine};
 use serde::{Deserialize, Serialize};
+use test_cluster::snapshots_of;
 
 #[derive(Default)]
 pub(super) struct Inventory(BTreeMap<String, u64>);
@@ -94,11 +94,5 @@ impl StateMachine for Inventory {
         })
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.0)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.0, image)
-    }
+    snapshots_of!(self.0);
 }

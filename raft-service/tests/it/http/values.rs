@@ -1,14 +1,14 @@
 //! Values of a rich type arrive as they were sent, or are refused.
 
 use std::collections::HashMap;
-use std::io::{self, Read};
 use std::sync::Arc;
 
 use quickcheck::{Arbitrary, Gen};
-use raft_rsm::{Admission, Context, SnapshotView, StateMachine};
+use raft_rsm::{Admission, Context, StateMachine};
 use raft_service::http::Routes;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use test_cluster::snapshots_of;
 
 use super::Service;
 
@@ -76,13 +76,7 @@ impl StateMachine for Commands {
         })
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.0)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.0, image)
-    }
+    snapshots_of!(self.0);
 }
 
 fn start() -> Service<Commands> {
@@ -170,13 +164,7 @@ impl StateMachine for Sparse {
         Sparse { note: None, count }
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&())
-    }
-
-    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::fs;
 use raft_rsm::{NodeId, block_on};
 use test_support::{ProcessCluster, eventually};
 
-use crate::hosts::{Hosts, new_hosts, start_all};
+use crate::hosts::{Hosts, new_hosts, running_hosts};
 use crate::processes::Run;
 
 fn create_group(hosts: &ProcessCluster, on: &str) {
@@ -50,8 +50,7 @@ fn host_starts_with_the_options_that_errors_name() {
 
 #[test]
 fn host_with_unusable_data_gets_its_groups_again() {
-    let mut hosts = new_hosts(3);
-    start_all(&mut hosts, "");
+    let mut hosts = running_hosts(3);
     create_group(&hosts, "1,2,3");
     hosts.kill(3);
     let returns = |hosts: &mut ProcessCluster| {

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use raft_rsm::{
-    Client, Cluster, Consistency, Context, Database, NodeId, Raft, ServeOptions, SnapshotView,
-    StateMachine, Status, block_on,
+    Client, Cluster, Consistency, Context, Database, NodeId, Raft, ServeOptions, StateMachine,
+    Status, block_on,
 };
-use test_cluster::{Kind, connect_options};
+use test_cluster::{Kind, connect_options, snapshots_of};
 use test_support::eventually;
 
 use super::pipes::Pipes;
@@ -37,13 +37,7 @@ impl StateMachine for Sum {
         self.sum
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.sum)
-    }
-
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.sum, image)
-    }
+    snapshots_of!(self.sum);
 
     fn database(&mut self) -> Option<&mut dyn Database<(), u64>> {
         Some(self)

@@ -9,8 +9,8 @@ use futures::future::join_all;
 use raft_rsm::host::{GroupError, GroupId, HostDirectory, HostOptions, ReplicaEvent};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::Inspection;
-use raft_rsm::{Context, NodeId, SnapshotView, StateMachine, block_on};
-use test_cluster::{Ahead, CLUSTER, assert_fails, node_ids};
+use raft_rsm::{Context, NodeId, StateMachine, block_on};
+use test_cluster::{Ahead, CLUSTER, assert_fails, node_ids, snapshots_of};
 use test_support::{eventually, free_address};
 
 use super::{Groups, ONE, PANIC, Site, Sum, TWO, started, stopped};
@@ -142,13 +142,7 @@ impl StateMachine for Gated {
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&())
-    }
-
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut (), image)
-    }
+    snapshots_of!(());
 }
 
 #[test]
@@ -204,13 +198,7 @@ impl StateMachine for Outside {
         self.sum
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.sum)
-    }
-
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.sum, image)
-    }
+    snapshots_of!(self.sum);
 
     fn saved_bookmark(&self) -> Option<Vec<u8>> {
         Some(self.engine.lock().unwrap().get(&self.group).cloned().unwrap_or_default().1)

@@ -9,10 +9,8 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
-use raft_rsm::{
-    Begin, Consistency, Context, NodeId, Options, Raft, SnapshotView, StateMachine, block_on,
-};
-use test_cluster::{Kind, Site, assert_fails};
+use raft_rsm::{Begin, Consistency, Context, NodeId, Options, Raft, StateMachine, block_on};
+use test_cluster::{Kind, Site, assert_fails, snapshots_of};
 use test_support::eventually;
 
 use super::{empty, rename};
@@ -77,13 +75,7 @@ impl<const VERSION: u32> StateMachine for Saved<VERSION> {
         fs::write(&self.file, postcard::to_stdvec(&(bookmark, self.sum)).unwrap())
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.sum)
-    }
-
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.sum, image)
-    }
+    snapshots_of!(self.sum);
 }
 
 /// Returns a stopped site in the directories of `site`. Node 1 has the database `1.sum`.

@@ -1,48 +1,17 @@
 //! A leader departs as planned, while its followers forward commands.
 
 use std::future::ready;
-use std::io::{self, Read};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
 use futures::StreamExt;
-use raft_rsm::{Context, MembershipChange, QueryError, Raft, SnapshotView, StateMachine, block_on};
+use raft_rsm::{MembershipChange, QueryError, Raft, block_on};
 use test_cluster::{Kind, Site, on_each_kind};
 use test_support::{SetOnDrop, eventually, is_long, short_or_long};
 
-/// The number of commands.
-#[derive(Default)]
-pub(super) struct Count(u64);
-
-impl StateMachine for Count {
-    type Command = ();
-    type Response = u64;
-    type Query = ();
-    type Answer = u64;
-
-    fn service_name() -> Option<&'static str> {
-        Some("count")
-    }
-
-    fn apply(&mut self, _: &Context, (): ()) -> u64 {
-        self.0 += 1;
-        self.0
-    }
-
-    fn query(&self, (): ()) -> u64 {
-        self.0
-    }
-
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.0)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.0, image)
-    }
-}
+use crate::hosts::Sum;
 
 /// The commands have no names, so the nodes cannot repeat one whose outcome is in doubt.
 fn leaves_nothing_in_doubt(kind: Kind, depart: Departure) {
@@ -59,10 +28,10 @@ fn leaves_nothing_in_doubt(kind: Kind, depart: Departure) {
 }
 
 /// Lets this leader of the site depart.
-type Departure = fn(&Site<Count>, &Raft<Count>);
+type Departure = fn(&Site<Sum>, &Raft<Sum>);
 
 fn depart_once(kind: Kind, depart: Departure) {
-    let mut site = Site::stopped(kind, 3 + usize::from(kind == Kind::Hosts), |_| Count::default());
+    let mut site = Site::stopped(kind, 3 + usize::from(kind == Kind::Hosts), |_| Sum::<0>(0));
     // A drain needs a spare host.
     if kind == Kind::Hosts {
         site.start(4);
@@ -75,9 +44,9 @@ fn depart_once(kind: Kind, depart: Departure) {
     let must_stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let _ends_writers = SetOnDrop(&must_stop);
-        let write = |follower: &Raft<Count>| {
+        let write = |follower: &Raft<Sum>| {
             while !must_stop.load(Relaxed) {
-                let result = block_on(follower.forwarding().propose(()));
+                let result = block_on(follower.forwarding().propose(1));
                 must_stop.fetch_or(result.is_err(), Relaxed);
                 result.unwrap();
                 acknowledged.fetch_add(1, Relaxed);
@@ -124,12 +93,12 @@ fn drain_leaves_nothing_in_doubt() {
 
 /// The node that departs forwards the commands itself. Each is answered or definitely refused.
 fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
-    let site = Site::<Count>::stable(kind, 3);
+    let site = Site::<Sum>::stable(kind, 3);
     let departing = site.follower();
     let acknowledged = AtomicU64::new(0);
     thread::scope(|scope| {
         let write = || loop {
-            match block_on(departing.forwarding().propose(())) {
+            match block_on(departing.forwarding().propose(1)) {
                 Ok(_) => acknowledged.fetch_add(1, Relaxed),
                 Err(error) => break assert!(!error.may_take_effect(), "{error}"),
             };
@@ -142,17 +111,17 @@ fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
 }
 
 fn removed_leader_refuses_at_once(kind: Kind) {
-    let mut site = Site::stopped(kind, 3, |_| Count::default());
+    let mut site = Site::stopped(kind, 3, |_| Sum::<0>(0));
     site.set_options(|options| options.request_timeout = Duration::from_secs(3600));
     site.found_stable(&[1, 2, 3]);
     let leader = site.leader();
     block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();
     eventually("the removal", || leader.status().is_removed().then_some(()));
-    assert!(block_on(leader.forwarding().propose(())).is_err_and(|error| !error.may_take_effect()));
+    assert!(block_on(leader.forwarding().propose(1)).is_err_and(|error| !error.may_take_effect()));
 }
 
 fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
-    let site = Site::<Count>::stable(kind, 3);
+    let site = Site::<Sum>::stable(kind, 3);
     let follower = site.follower();
     let mut changes = follower.status_changes();
     block_on(site.leader().change_membership(MembershipChange::Remove(follower.status().id)))
@@ -160,7 +129,7 @@ fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
     let removed = block_on(changes.by_ref().filter(|it| ready(it.is_removed())).next()).unwrap();
     // A host deletes a removed replica, and may have done so already. A stopped replica names no leader.
     assert!(removed.leader.is_some() || (kind == Kind::Hosts && !removed.running), "{removed:?}");
-    block_on(site.leader().propose(())).unwrap();
+    block_on(site.leader().propose(1)).unwrap();
     let error = block_on(follower.query(())).unwrap_err();
     let is_deleted = kind == Kind::Hosts && error == QueryError::Stopped;
     assert!(is_deleted || error == QueryError::NotLeader { leader: None }, "{error}");

@@ -1,17 +1,17 @@
 //! The effect of a panic in each function of the user.
 
 use std::fmt::Display;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use futures::StreamExt;
 use raft_rsm::{
-    Admission, Authorization, Context, Database, LogIndex, Reader, SnapshotView, StateMachine,
-    SubscriptionError, block_on,
+    Admission, Authorization, Context, Database, LogIndex, Reader, StateMachine, SubscriptionError,
+    block_on,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use test_cluster::{Elections, Kind, Site, on_each_kind};
+use test_cluster::{Elections, Kind, Site, on_each_kind, snapshots_of};
 use test_support::{TIME_LIMIT, eventually};
 
 /// A command or a query that names the function in which the machine panics.
@@ -122,13 +122,7 @@ impl StateMachine for Fragile {
         true
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&())
-    }
-
-    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 
     fn database(&mut self) -> Option<&mut dyn Database<In, Echo>> {
         match self {

@@ -5,25 +5,25 @@ use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, ProposeError, Raft, blo
 use test_cluster::{Elections, Kind, Site};
 use test_support::eventually;
 
-use super::departures::Count;
+use crate::hosts::Sum;
 
 /// Returns a stopped site of three nodes, and one whose list has only the first of them.
-fn all_and_alone() -> [Site<Count>; 2] {
+fn all_and_alone() -> [Site<Sum>; 2] {
     let [mut all, mut alone] =
-        [3, 1].map(|count| Site::stopped(Kind::Files, count, |_| Count::default()));
+        [3, 1].map(|count| Site::stopped(Kind::Files, count, |_| Sum::<0>(0)));
     alone.set_list(Cluster::new([(NodeId(1), all.address(1))]).unwrap());
     all.set_elections(Elections::Never);
     alone.set_elections(Elections::Never);
     [all, alone]
 }
 
-fn member(site: &Site<Count>, id: u64) -> Member {
+fn member(site: &Site<Sum>, id: u64) -> Member {
     Member::new(NodeId(id), site.address(id))
 }
 
 #[track_caller]
-fn assert_refuses_commands(node: &Raft<Count>) {
-    let refused = block_on(node.forwarding().propose(()));
+fn assert_refuses_commands(node: &Raft<Sum>) {
+    let refused = block_on(node.forwarding().propose(1));
     assert!(matches!(refused, Err(ProposeError::NotAdmitted { .. })), "{refused:?}");
 }
 
@@ -31,7 +31,7 @@ fn assert_refuses_commands(node: &Raft<Count>) {
 fn founder_refuses_commands_once_its_old_cluster_dials_it() {
     let [mut all, mut alone] = all_and_alone();
     alone.start(1);
-    alone.propose_at(1, &());
+    alone.propose_at(1, &1);
     for id in [2, 3] {
         all.start(id);
         let change = MembershipChange::AddVoter(member(&all, id));
@@ -50,7 +50,7 @@ fn founder_refuses_commands_once_its_old_cluster_dials_it() {
 fn founder_serves_again_once_the_mistaken_nodes_have_joined() {
     let [mut all, mut alone] = all_and_alone();
     alone.begin(1, Begin::Anew);
-    alone.propose_at(1, &());
+    alone.propose_at(1, &1);
     let first = &alone.nodes[&1];
     // The message names the lowest id, so this order shows that both claims have arrived.
     for id in [3, 2] {
@@ -67,5 +67,5 @@ fn founder_serves_again_once_the_mistaken_nodes_have_joined() {
         block_on(first.change_membership(MembershipChange::AddLearner(member(&all, id)))).unwrap();
     }
     alone.wait_for(&[1], |status| status.waits_for.is_none());
-    assert_eq!(block_on(first.forwarding().propose(())), Ok(2));
+    assert_eq!(block_on(first.forwarding().propose(1)), Ok(2));
 }

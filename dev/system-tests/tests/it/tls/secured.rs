@@ -1,17 +1,14 @@
 //! A site whose nodes and clients have the certificates of one authority.
 
-use std::io::{self, Read, Write};
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::transport::{TcpConnector, Tls, TokioConnector};
-use raft_rsm::{
-    Authorization, Begin, Client, Context, SnapshotView, StateMachine, TlsStatus, block_on,
-};
+use raft_rsm::{Authorization, Begin, Client, Context, StateMachine, TlsStatus, block_on};
 use rcgen::CertificateParams;
-use test_cluster::{Kind, Site, patient_client, patient_limits};
+use test_cluster::{Kind, Site, patient_client, patient_limits, snapshots_of};
 use test_support::wait_until;
 
 use super::authority::{Authority, certificate};
@@ -47,15 +44,7 @@ impl StateMachine for Echo {
         self.0
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.0.to_le_bytes();
-        Box::new(move |to: &mut dyn Write| to.write_all(&image))
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        let mut count = [0; 8];
-        image.read_exact(&mut count).map(|()| self.0 = u64::from_le_bytes(count))
-    }
+    snapshots_of!(self.0);
 }
 
 /// Adds an authority to a site. The certificates name the cluster `test`.
