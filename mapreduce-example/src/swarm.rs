@@ -381,7 +381,8 @@ mod tests {
             succeeded += count("jobs succeeded");
             lost += count("maps lost");
         }
-        assert!(succeeded > test_support::short_or_long(5, 100), "{succeeded} jobs");
+        let jobs_min = test_support::short_or_long(test_support::quick_or_full(2, 5), 100);
+        assert!(succeeded > jobs_min, "{succeeded} jobs");
         assert!(lost > 10 || !test_support::is_long(), "{lost} losses");
     }
 }

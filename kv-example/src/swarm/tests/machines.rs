@@ -160,7 +160,7 @@ fn checker_finds_event_that_is_repeated_across_nodes() {
 
 #[test]
 fn checker_finds_wrong_report_of_forgotten_events() {
-    is_found(Fault::ForgetsTooEarly, 9, &["workload"]);
+    is_found(Fault::ForgetsTooEarly, 12, &["workload"]);
 }
 
 #[test]

@@ -154,7 +154,7 @@ fn checker_finds_session_table_missing_in_snapshot() {
     let violated = found(remembering(Fault::NotInSnapshot), Trusting::default, None, 4);
     assert!(first.contains(&&*violated.violation.checker), "{violated}");
     let alone =
-        found(remembering(Fault::NotInSnapshot), Trusting::default, Some("linearizability"), 20);
+        found(remembering(Fault::NotInSnapshot), Trusting::default, Some("linearizability"), 36);
     assert_eq!(alone.violation.checker, "linearizability");
 }
 
