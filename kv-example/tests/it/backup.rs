@@ -183,7 +183,7 @@ fn backup_to_url_aborts_its_upload_at_a_signal() {
         let mut streams = Vec::new();
         let mut is_aborted = false;
         let mut listed = String::new();
-        eventually("the end of the backup", || {
+        test_support::eventually("the end of the backup", || {
             let Ok((mut stream, _)) = store.accept() else { return (!backup.runs()).then_some(()) };
             stream.set_nonblocking(false).unwrap();
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);

@@ -23,6 +23,9 @@ use super::{CLUSTER, Elections, GROUP, Kind, connect_options, limits, node_ids};
 /// Changes the options of the node or the host with this id.
 type Change<T> = Arc<dyn Fn(u64, T) -> T + Send + Sync>;
 
+/// The arguments of `Raft::start`, without the state machine.
+type StartArguments = (Options, Arc<dyn Storage>, Arc<dyn Transport>, Arc<dyn Runtime>);
+
 #[derive(Clone)]
 pub(super) struct Setup {
     pub(super) kind: Kind,
@@ -123,11 +126,7 @@ impl Setup {
         (self.change_host)(id, options)
     }
 
-    /// Returns the arguments of `Raft::start`.
-    pub(super) fn in_memory(
-        &mut self,
-        id: u64,
-    ) -> (Options, Arc<dyn Storage>, Arc<dyn Transport>, Arc<dyn Runtime>) {
+    pub(super) fn in_memory(&mut self, id: u64) -> StartArguments {
         let mut options = Options::new(NodeId(id));
         self.options()(&mut options);
         let voters = Configuration::new(node_ids(&self.ids()), []);
