@@ -9,9 +9,10 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::{RedbStorage, Storage, StorageError};
 use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
-use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, block_on, with_causes};
+use raft_rsm::{Client, ClusterId, Options, Raft, block_on, with_causes};
 use redb::{ReadableDatabase, ReadableTableMetadata, TableDefinition};
-use test_cluster::{Command, Counter, assert_fails};
+use test_cluster::{Command, Counter, assert_fails, patient_client};
+use test_support::TIME_LIMIT;
 
 use crate::storage_disk::resize;
 use crate::storage_file::check::append;
@@ -79,12 +80,14 @@ fn run_node(storage: Arc<dyn Storage>) -> u64 {
     let network = MemoryNetwork::new(runtime.clone(), MemoryOptions::default());
     let mut options = Options::new(NodeId(1));
     options.core.limits.command_bytes_max = 2_000_000;
+    options.core.write_stall_max = TIME_LIMIT;
+    options.request_timeout = TIME_LIMIT;
     let transport = network.transport(NodeId(1));
     block_on(async {
         let raft = Raft::start(options, Counter::default(), storage, transport, runtime.clone())
             .await
             .unwrap();
-        let client = Client::<Counter>::new(network.connector(), runtime, ClientOptions::default());
+        let client = Client::<Counter>::new(network.connector(), runtime, patient_client());
         client.propose(&Command::Inc).await.unwrap();
         raft.propose(Command::Pad(b"padding".repeat(200_000).into())).await.unwrap();
         raft.snapshot().await.unwrap();

@@ -119,7 +119,7 @@ fn metrics_show_age_of_newest_snapshot() {
     assert!(!has_age());
     put(node, "/v1/kv/k", b"v").is(201);
     cluster.run(&["snapshot"]).ok();
-    wait_until("the snapshot has an age", || has_age());
+    wait_until("the snapshot has an age", has_age);
 }
 
 #[test]
