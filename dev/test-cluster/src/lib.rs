@@ -1,15 +1,5 @@
-//! The clusters that tests run in their own process.
-//!
-//! The workspace has three harnesses for such clusters. Extend one of them instead of writing another.
-//!
-//! | harness | runs | use it for |
-//! |---|---|---|
-//! | [`raft_rsm::testing::TestCluster`] | nodes in memory, as in the tests of users | state machines, and code on top of a node |
-//! | [`MemoryCluster`] | nodes in memory, with a clock and faults that the test controls | elections, timeouts and partitions |
-//! | [`Site`] | nodes or hosts on real files and sockets, started as users start them | starts, storages, transports and hosts |
-//!
-//! With [`on_each_kind!`], a test of a protection is written once, and runs on files, on a user's storage and on
-//! hosts. `test_support::ProcessCluster` runs a cluster of processes.
+//! The clusters that tests run in their own process: [`MemoryCluster`] and [`Site`]. Extend one of them instead
+//! of writing another. "Test clusters" in `docs/internals/testing.md` says which one suits a test.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 #![allow(missing_docs, reason = "only tests use this crate")]
