@@ -20,6 +20,7 @@
 //! | `lists.rs` | a third copy of each record's list, in case the disk loses a sector |
 //! | `index.rs` | each group's state, and the locations of its data |
 //! | `replay.rs` | reads the log when the host starts |
+//! | `queue.rs` | the work that waits for the log's task |
 //! | `request.rs` | a change that waits in the queue |
 //! | `writer.rs` | appends and syncs records, and handles a full disk |
 //! | `lengths.rs` | the lengths of the older segments |
@@ -40,6 +41,7 @@ mod index;
 mod lengths;
 mod lists;
 mod moves;
+mod queue;
 mod record;
 mod replay;
 mod request;
@@ -51,25 +53,24 @@ mod stopped;
 mod tests;
 mod writer;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::mem;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, NodeId};
 use tracing::Instrument;
 
 use self::group::Flags;
 pub(crate) use self::group::ReplicaStorage;
 use self::index::{Index, Log, base};
+use self::queue::Queue;
 use self::record::{BYTES_MAX, Change, Sections};
 use self::replay::{Mending, Replay};
-use self::request::{IfFull, Request};
+use self::request::IfFull;
 pub(crate) use self::salvage::SALVAGE;
 use self::segments::Segments;
 use self::space::Purpose;
@@ -123,29 +124,6 @@ pub(crate) struct SharedLog {
     damaged: Mutex<BTreeSet<GroupId>>,
     /// Why the log has stopped, if an error was the cause.
     failure: Arc<Watch<Option<String>>>,
-}
-
-#[derive(Default)]
-struct Queue {
-    /// The changes that wait to be written. The queue needs no limit of its own, because each replica has
-    /// only a few changes in progress at a time.
-    requests: VecDeque<Request>,
-    /// Set when the log stops. The queue then accepts no further change.
-    is_closed: bool,
-    /// The callers of [`SharedLog::room_for`] that wait for the next check. The server limits their number.
-    awaiting_check: Vec<oneshot::Sender<()>>,
-    /// Wakes the log's task when a change or a request for a check arrives.
-    waker: Option<Waker>,
-}
-
-impl Queue {
-    fn has_work(&self) -> bool {
-        self.is_closed || !self.requests.is_empty() || self.wants_check()
-    }
-
-    fn wants_check(&self) -> bool {
-        !self.awaiting_check.is_empty()
-    }
 }
 
 #[derive(Copy, Clone, Debug, Default)]
@@ -310,29 +288,6 @@ impl SharedLog {
         usage.room_bytes < self.env.options.segment_bytes
     }
 
-    /// Sends a disk-full error to each queued change whose `if_full` is [`IfFull::Fail`].
-    fn fail_requests_that_cannot_wait(&self) {
-        let mut queue = lock(&self.queue);
-        let all = mem::take(&mut queue.requests).into_iter();
-        let (failing, waiting): (VecDeque<_>, VecDeque<_>) =
-            all.partition(|request| request.if_full == IfFull::Fail);
-        queue.requests = waiting;
-        drop(queue);
-        for request in failing {
-            let full = std::io::ErrorKind::StorageFull.into();
-            request.answer(Err(StorageError::io("write", &self.segments.dir)(full)));
-        }
-    }
-
-    fn poll_queue(&self, cx: &mut Context<'_>, is_ready: fn(&Queue) -> bool) -> Poll<()> {
-        let mut queue = lock(&self.queue);
-        if is_ready(&queue) {
-            return Poll::Ready(());
-        }
-        queue.waker = Some(cx.waker().clone());
-        Poll::Pending
-    }
-
     /// Writes at most one record, and stops the log after any error. `slot` is the content of the locked
     /// `self.writer`. If `checks` is true, the writer first checks its files and measures the free space.
     fn flush(&self, slot: &mut Option<Writer>, checks: bool) -> Flushed {
@@ -392,21 +347,6 @@ impl SharedLog {
 
     pub(crate) fn usage(&self) -> Usage {
         *lock(&self.usage)
-    }
-
-    /// Returns [`Usage::room_bytes`], but measures it again if it is less than `wanted_bytes`. An operator who
-    /// has just freed space must not be refused because of an older measurement.
-    pub(crate) async fn room_for(&self, wanted_bytes: u64) -> u64 {
-        if self.usage().room_bytes < wanted_bytes {
-            let (caller, checked) = oneshot::channel();
-            self.enqueue(|queue| {
-                queue.awaiting_check.retain(|caller| !caller.is_canceled());
-                queue.awaiting_check.push(caller);
-            });
-            // If the log has stopped, its last measurement stays.
-            let _ = checked.await;
-        }
-        self.usage().room_bytes
     }
 
     /// Like [`SharedLog::room_for`], but blocks. The calling thread does the check itself, for the same reason as
@@ -555,31 +495,6 @@ impl SharedLog {
                 Ok(None) if slot.is_some() => _ = self.flush(&mut slot, false),
                 Ok(None) | Err(_) => return Err(self.stopped()),
             }
-        }
-    }
-
-    fn submit(
-        &self,
-        sections: Sections,
-        claim: Option<&Arc<GroupClaim>>,
-        if_full: IfFull,
-    ) -> oneshot::Receiver<Result<(), StorageError>> {
-        let (reply, answer) = oneshot::channel();
-        let request = Request { sections, claim: claim.cloned(), if_full, reply };
-        self.enqueue(|queue| queue.requests.push_back(request));
-        answer
-    }
-
-    /// Calls `add` unless the log has stopped, and wakes the log's task.
-    fn enqueue(&self, add: impl FnOnce(&mut Queue)) {
-        let mut queue = lock(&self.queue);
-        if !queue.is_closed {
-            add(&mut queue);
-        }
-        let waker = queue.waker.take();
-        drop(queue);
-        if let Some(waker) = waker {
-            waker.wake();
         }
     }
 }
