@@ -19,6 +19,8 @@ mod database;
 pub(crate) mod fakes;
 mod rules;
 pub mod runtime;
+#[cfg(test)]
+pub(crate) mod status;
 pub(crate) mod steady;
 pub mod storage;
 pub mod streams;

@@ -14,19 +14,26 @@ pub mod simulated;
 mod site;
 mod snapshots;
 
+use raft_rsm::raft_core::{Envelope, Incarnation, Message, NodeId, Term};
+
 pub use self::ahead::Ahead;
 pub use self::counter::{Command, Counter, Probe, Seen};
 pub use self::flaky::{Flaky, Hang};
 pub use self::inline::{InlineRuntime, mix};
 pub use self::lossy::{Loses, Lossy};
 pub use self::memory::{
-    ELECTION_TIMEOUT, HEARTBEAT_INTERVAL, LONG_ELECTION_TIMEOUT, MemoryCluster, Replica,
+    ELECTION_TIMEOUT, HEARTBEAT_INTERVAL, LONG_ELECTION_TIMEOUT, MemoryCluster, On, Replica,
     slow_to_elect,
 };
 pub use self::site::{
     CLUSTER, Elections, GROUP, Kind, Site, connect_options, node_ids, patient, patient_client,
     patient_limits,
 };
+
+/// Returns a message from incarnation 0 of `from`.
+pub fn envelope(from: NodeId, to: NodeId, term: u64, message: Message) -> Envelope {
+    Envelope { from, incarnation: Incarnation(0), is_meant: true, to, term: Term(term), message }
+}
 
 /// Asserts that `result` is an error whose text, with its causes, contains `words`.
 #[track_caller]

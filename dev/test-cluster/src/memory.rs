@@ -11,11 +11,14 @@ use futures::future::{Either, join_all, select};
 use raft_rsm::raft_core::{Configuration, Incarnation, NodeId, Role};
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::memory::{Faults, MemoryNetwork, MemoryOptions};
-use raft_rsm::{Client, ClientOptions, Options, Raft, Runtime, Status};
+use raft_rsm::{Client, ClientOptions, Options, ProposeError, Raft, Runtime, Status};
 use test_support::TIME_LIMIT;
 
 use crate::simulated::block_on;
-use crate::{Ahead, Counter, Flaky, Hang, Probe, Seen};
+use crate::{Ahead, Command, Counter, Flaky, Hang, Probe, Seen};
+
+/// The runtime on which a test runs its cluster.
+pub type On = Arc<dyn Runtime>;
 
 /// The pause between two checks of a condition.
 const STEP: Duration = Duration::from_millis(1);
@@ -151,6 +154,16 @@ impl MemoryCluster {
         };
         self.runtime.spawn("caller", Box::pin(task));
         receiver
+    }
+
+    /// Proposes a command at node `id`, in its own task. The receiver gets the answer.
+    pub fn propose_in_background(
+        &self,
+        id: NodeId,
+        command: Command,
+    ) -> oneshot::Receiver<Result<u64, ProposeError>> {
+        let raft = self.raft(id).clone();
+        self.in_background(async move { raft.propose(command).await })
     }
 
     /// Crashes and restarts all replicas. Commands that are proposed during the call fail, because

@@ -50,9 +50,10 @@ impl TestDir {
     }
 }
 
-/// Copies a directory with all its files and subdirectories. `to` must not exist.
+/// Copies a directory with all its files and subdirectories. `to` must be missing or empty.
 pub fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
+    fs::create_dir_all(to).unwrap();
+    assert!(fs::read_dir(to).unwrap().next().is_none(), "{} is not empty", to.display());
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let to = to.join(entry.file_name());
         match entry.path().is_dir() {

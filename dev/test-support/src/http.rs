@@ -140,6 +140,16 @@ pub fn connect(address: &str) -> TcpStream {
     stream
 }
 
+/// Sends a `GET` request, and reads the head of the response, which must have the status 200.
+#[track_caller]
+pub fn open_stream(address: &str, path: &str) -> BufReader<TcpStream> {
+    let mut stream = connect(address);
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).unwrap();
+    let mut stream = BufReader::new(stream);
+    read_head(&mut stream).is(200);
+    stream
+}
+
 /// Reads a response to its end.
 pub fn read(stream: &mut BufReader<impl Read>) -> Response {
     let mut response = read_head(stream);

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
+mod assertions;
 mod chromium;
 mod cluster;
 mod dir;
@@ -21,6 +22,7 @@ mod service;
 mod skip;
 mod wait;
 
+pub use self::assertions::assert_contains;
 pub use self::chromium::Browser;
 pub use self::cluster::{NodeProcess, ProcessCluster};
 pub use self::dir::{TestDir, copy_dir};

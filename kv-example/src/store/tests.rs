@@ -251,12 +251,11 @@ fn set_checks_version_only_if_given() {
         let lease = lease.map(LeaseId);
         store.apply(&CONTEXT, Command::Set { key, value, version, lease })
     };
-    let written = |version| Response::Written { version: Version(version) };
     assert_eq!(set(Some(1), None), Response::NoKey);
     assert_eq!(set(None, None), written(1));
     assert_eq!(set(None, None), written(2));
     assert_eq!(set(Some(2), None), written(3));
-    assert_eq!(set(Some(2), None), Response::VersionMismatch { current: Version(3) });
-    assert_eq!(set(Some(0), None), Response::VersionMismatch { current: Version(3) });
+    assert_eq!(set(Some(2), None), mismatch(3));
+    assert_eq!(set(Some(0), None), mismatch(3));
     assert_eq!(set(None, Some(9)), Response::NoLease);
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use test_support::Ran;
 use test_support::{Process, wait_until};
 
-use crate::process::{Cluster, NO_ELECTION, PROGRAM, led_by_first, run, start_cluster};
+use crate::process::{Cluster, NO_ELECTION, PROGRAM, led_by_first, restore, run, start_cluster};
 
 #[test]
 fn backups_under_load_have_all_earlier_writes() {
@@ -31,10 +31,9 @@ fn backups_under_load_have_all_earlier_writes() {
         cluster.lose(1);
         run(&["node", "--id", "1", "--cluster", &members, "--data", backup])
             .fails(2, &["a backup"]);
-        let restore =
-            |members| run(&["restore", "--from", backup, "--data", &data, "--members", members]);
-        restore("2=localhost:1,3=localhost:2").fails(2, &["not among --members", "--id"]);
-        restore(&members).ok();
+        restore(backup, &data, "2=localhost:1,3=localhost:2")
+            .fails(2, &["not among --members", "--id"]);
+        restore(backup, &data, &members).ok();
         cluster.restart(1);
         assert_eq!(cluster.run(&["get", "key"]).ok().text().trim_end(), backup);
     }
@@ -71,24 +70,14 @@ fn restore_refuses_backup_whose_end_is_missing() {
     let data = cluster.data(1).display().to_string();
     let backup = cluster.path("backup");
     run(&["backup", "--data", &data, "--to", &backup]).ok();
-    let restore = |to| {
-        run(&[
-            "restore",
-            "--from",
-            &backup,
-            "--data",
-            &cluster.path(to),
-            "--members",
-            "1=localhost:1",
-        ])
-    };
+    let restore_to = |to| restore(&backup, &cluster.path(to), "1=localhost:1");
     // Simulate a backup from an object store, which keeps no empty directories.
     fs::remove_dir(cluster.path("backup/snapshots")).unwrap();
-    restore("whole").ok();
+    restore_to("whole").ok();
     let log = cluster.path("backup/log/00000000000000000001.log");
     let bytes = fs::read(&log).unwrap();
     fs::write(&log, &bytes[..bytes.len() - 1]).unwrap();
-    restore("cut").fails(2, &[&log, "damaged"]);
+    restore_to("cut").fails(2, &[&log, "damaged"]);
     assert!(!cluster.dir().join("cut").exists());
 }
 
@@ -101,8 +90,8 @@ fn node_refuses_interrupted_restore_until_it_is_repeated() {
     let data = dir.display().to_string();
     let backup = format!("{}-backup", dir.display());
     run(&["backup", "--data", &data, "--to", &backup]).ok();
-    let restore = || run(&["restore", "--from", &backup, "--data", &data, "--members", &members]);
-    restore().fails(2, &["stop all nodes of the old cluster and empty their data directories"]);
+    let restore_it = || restore(&backup, &data, &members);
+    restore_it().fails(2, &["stop all nodes of the old cluster and empty their data directories"]);
     cluster.lose(1);
     // The restore ends during the download, and then before its recovery.
     for has_copied in [false, true] {
@@ -119,7 +108,7 @@ fn node_refuses_interrupted_restore_until_it_is_repeated() {
         }
         run(&["inspect", "--data", &data]).fails(2, &["the copy is incomplete"]);
     }
-    let restored = restore().ok();
+    let restored = restore_it().ok();
     assert!(restored.stderr.contains("add --all"), "{restored:?}");
     assert_eq!(restored.text().lines().count(), 1, "{restored:?}");
     cluster.restart(1);
@@ -136,13 +125,12 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     let members = cluster.members.clone();
     let url = format!("file://{data}-backup");
     let backup = || run(&["backup", "--data", &data, "--to", &url]);
-    let restore = || run(&["restore", "--from", &url, "--data", &data, "--members", &members]);
     if !cfg!(feature = "cloud") {
-        return [backup(), restore()].iter().for_each(|ran| ran.fails(2, &["--features cloud"]));
+        let both = [backup(), restore(&url, &data, &members)];
+        return both.iter().for_each(|ran| ran.fails(2, &["--features cloud"]));
     }
     let new = format!("{data}-new");
-    run(&["restore", "--from", &url, "--data", &new, "--members", &members])
-        .fails(2, &[&url, "no complete backup"]);
+    restore(&url, &new, &members).fails(2, &[&url, "no complete backup"]);
     assert!(!fs::exists(new).unwrap(), "a failed download leaves no directory");
     assert!(backup().ok().text().contains(&format!("{url}/log/")));
     backup().fails(2, &["choose a new place"]);
@@ -156,7 +144,7 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     cluster.restart(1);
     assert_eq!(cluster.run(&["scan", ""]).ok().text().lines().count(), 1);
     cluster.lose(1);
-    restore().ok();
+    restore(&url, &data, &members).ok();
     cluster.restart(1);
     assert_eq!(cluster.run(&["scan", ""]).ok().text().lines().count(), 2);
 }
@@ -276,13 +264,13 @@ fn restore_ends_watches_and_takes_any_id() {
     assert!(watcher.line(1).ends_with("undone"));
 
     cluster.lose(1);
-    run(&["restore", "--from", &backup, "--data", &old, "--members", &members]).ok();
+    restore(&backup, &old, &members).ok();
     cluster.restart(1);
     let ran = watcher.end();
     assert!(ran.code == Some(1) && ran.stderr.contains("read the keys again"), "{ran:?}");
 
     cluster.lose(1);
-    run(&["restore", "--from", &backup, "--data", &new, "--members", &renamed]).ok();
+    restore(&backup, &new, &renamed).ok();
     cluster.members = renamed;
     cluster.restart(7);
     assert_eq!(cluster.run(&["get", "key"]).ok().text(), "kept\n");

@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use test_support::{Process, Ran, wait_until};
+use test_support::{Process, Ran, assert_contains, wait_until};
 
 use crate::process::{Cluster, run, start_cluster};
 
@@ -64,10 +64,8 @@ fn lease_end_deletes_keys_and_watch_reports_it() {
     let lease = lease.trim_end();
     assert_eq!(print(&["put", "worker/1", "alive", "--lease", lease]), "1\n");
     assert_eq!(print(&["lease", "keep-alive", lease]), "600\n");
-    let shown = print(&["lease", "show", lease]);
-    assert!(shown.contains("ttl   600 s") && shown.contains("key   worker/1"), "{shown}");
-    let shown = print(&["lease", "show", lease, "--json"]);
-    assert!(shown.contains("\"keys\":[\"worker/1\"]"), "{shown}");
+    assert_contains(&print(&["lease", "show", lease]), &["ttl   600 s", "key   worker/1"]);
+    assert_contains(&print(&["lease", "show", lease, "--json"]), &["\"keys\":[\"worker/1\"]"]);
     print(&["lease", "revoke", lease]);
     cluster.run(&["get", "worker/1"]).fails(1, &["no key"]);
     for action in ["show", "keep-alive"] {
@@ -96,7 +94,7 @@ fn lease_end_deletes_keys_and_watch_reports_it() {
     ];
     assert_eq!(lines, expected, "{watched}");
     let json = print(&["watch", "--from", "1", "--count", "1", "--json"]);
-    assert!(json.contains("\"deleted\":false") && json.contains("\"lease\":"), "{json}");
+    assert_contains(&json, &["\"deleted\":false", "\"lease\":"]);
 }
 
 #[test]
@@ -321,7 +319,7 @@ fn help_succeeds_for_every_command() {
         "demo", "node", "put", "get", "delete", "scan", "import", "export", "status", "members",
         "add", "remove", "transfer", "snapshot", "recover",
     ] {
-        assert!(text.contains(command), "{text}");
+        assert_contains(&text, &[command]);
         assert!(help(&[command, "--help"]).contains("Usage: kv-example"), "{command}");
     }
     assert!(help(&["--version"]).starts_with("kv-example "));

@@ -35,6 +35,13 @@ fn cluster(count: usize, options: &[&str]) -> Cluster {
     }
 }
 
+/// Starts a cluster of one node. Returns it with its HTTP address, once the node leads.
+fn lone_node(options: &[&str]) -> (Cluster, String) {
+    let cluster = cluster(1, options);
+    let address = leader(&cluster).to_owned();
+    (cluster, address)
+}
+
 /// Returns the HTTP address of the leader, once all running nodes know the leader.
 fn leader(cluster: &Cluster) -> &str {
     eventually("all nodes know the leader", || {

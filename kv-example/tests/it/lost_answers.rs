@@ -12,7 +12,7 @@ use raft_rsm::Client;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, TokioConnector};
 use test_cluster::{Loses, Lossy};
-use test_support::TIME_LIMIT;
+use test_support::{TIME_LIMIT, assert_matches};
 
 use crate::process::start_cluster;
 
@@ -40,14 +40,12 @@ const VALUE: Bytes = Bytes::from_static(b"v");
 fn write_with_lost_answer_returns_maybe() {
     with_lossy_clerk(|clerk, lossy| async move {
         lossy.answers_to_lose.store(1, Ordering::SeqCst);
-        let outcome = clerk.put("k", VALUE, Version::ABSENT).await;
-        assert!(matches!(outcome, Err(PutError::Maybe)), "{outcome:?}");
+        assert_matches!(clerk.put("k", VALUE, Version::ABSENT).await, Err(PutError::Maybe));
         let found = clerk.get("k").await.unwrap().map(|found| (found.version, found.value));
         assert_eq!(found, Some((Version(1), VALUE)));
 
         lossy.answers_to_lose.store(1, Ordering::SeqCst);
-        let outcome = clerk.delete("k", Some(Version(1))).await;
-        assert!(matches!(outcome, Err(DeleteError::Maybe)), "{outcome:?}");
+        assert_matches!(clerk.delete("k", Some(Version(1))).await, Err(DeleteError::Maybe));
         assert_eq!(clerk.get("k").await.unwrap(), None);
     });
 }
@@ -58,14 +56,10 @@ fn conflict_with_lost_answer_returns_maybe() {
         clerk.put("k", VALUE, Version::ABSENT).await.unwrap();
         let outcome = clerk.put("k", VALUE, Version(7)).await;
         let current = Version(1);
-        assert!(
-            matches!(outcome, Err(PutError::VersionMismatch { current: c }) if c == current),
-            "{outcome:?}"
-        );
+        assert_matches!(outcome, Err(PutError::VersionMismatch { current: c }) if c == current);
         // The clerk cannot know that the lost answer was a refusal.
         lossy.answers_to_lose.store(1, Ordering::SeqCst);
-        let outcome = clerk.put("k", VALUE, Version(7)).await;
-        assert!(matches!(outcome, Err(PutError::Maybe)), "{outcome:?}");
+        assert_matches!(clerk.put("k", VALUE, Version(7)).await, Err(PutError::Maybe));
         assert_eq!(clerk.get("k").await.unwrap().unwrap().version, current);
     });
 }

@@ -18,6 +18,11 @@ pub(crate) fn run(args: &[&str]) -> Ran {
     Ran::of(&mut client_command(PROGRAM, args))
 }
 
+/// Runs the command `restore`.
+pub(crate) fn restore(from: &str, data: &str, members: &str) -> Ran {
+    run(&["restore", "--from", from, "--data", data, "--members", members])
+}
+
 /// Starts nodes 1 to `count` for the first time, with `options` added to their command lines.
 #[track_caller]
 pub(crate) fn start_cluster(count: usize, options: &[&str]) -> Cluster {

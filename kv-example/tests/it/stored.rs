@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use test_support::http::{ask, get};
 use test_support::{copy_dir, released};
 
-use crate::process::{Cluster, PROGRAM, run};
+use crate::process::{Cluster, PROGRAM, restore};
 
 const ARCHIVES: [&[u8]; 3] = [
     include_bytes!("stored/0.1.3.tar.gz"),
@@ -104,9 +104,7 @@ fn backup_of_each_release_is_restored_completely() {
         let backup = cluster.dir().join("backup");
         let data = cluster.data(1);
         copy_dir(&release.join("backup"), &backup);
-        let from = backup.to_str().unwrap();
-        let to = data.to_str().unwrap();
-        run(&["restore", "--from", from, "--data", to, "--members", &cluster.members]).ok();
+        restore(backup.to_str().unwrap(), data.to_str().unwrap(), &cluster.members).ok();
         assert_opens(&mut cluster, release, &[]);
     }
 }
@@ -122,14 +120,8 @@ fn with_archive(archive: &[u8], count: usize) -> Cluster {
 fn assert_matches_archive(cluster: &Cluster) {
     let lease = cluster.run(&["lease", "show", "--json", cluster.read("lease").trim()]).ok().json();
     assert_eq!(lease["keys"][0], "tied");
-    ask(
-        cluster.http(cluster.leader()),
-        "PUT",
-        "/v1/kv/once",
-        &[("idempotency-key", "released-1")],
-        b"first",
-    )
-    .is(201);
+    let name = [("idempotency-key", "released-1")];
+    ask(cluster.http(cluster.leader()), "PUT", "/v1/kv/once", &name, b"first").is(201);
     assert_eq!(cluster.run(&["scan", "--json"]).ok().text(), cluster.read("scan.jsonl"));
 }
 
@@ -169,9 +161,7 @@ fn program_passes_the_baseline_of_each_release() {
 fn backup_of_each_archived_release_is_restored_completely() {
     for archive in ARCHIVES {
         let mut cluster = with_archive(archive, 1);
-        let from = cluster.path("backup");
-        let to = cluster.data(1).display().to_string();
-        run(&["restore", "--from", &from, "--data", &to, "--members", &cluster.members]).ok();
+        restore(&cluster.path("backup"), cluster.data(1).to_str().unwrap(), &cluster.members).ok();
         cluster.restart(1);
         assert_matches_archive(&cluster);
     }

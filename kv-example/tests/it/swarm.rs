@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use test_support::Ran;
+use test_support::{Ran, assert_contains};
 
 fn swarm(arguments: &[&str]) -> Ran {
     Command::new(env!("CARGO_BIN_EXE_kv-swarm")).args(arguments).output().unwrap().into()
@@ -40,7 +40,5 @@ fn swarm_exits_2_on_invalid_arguments() {
 fn swarm_help_shows_usage_and_exit_codes() {
     let ran = swarm(&["--help"]).ok();
     let told = ran.text();
-    for part in ["Usage: kv-swarm", "--seeds", "--shrink", "Exit codes:"] {
-        assert!(told.contains(part), "{part} is missing: {told}");
-    }
+    assert_contains(&told, &["Usage: kv-swarm", "--seeds", "--shrink", "Exit codes:"]);
 }

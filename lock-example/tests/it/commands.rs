@@ -45,8 +45,7 @@ fn run_never_runs_two_commands_at_once() {
     let script = "mkdir alone && sleep 0.05 && rmdir alone";
     let running: Vec<_> = (0..5).map(|_| nodes.begin(&[], script)).collect();
     for one in running {
-        let ran = one.end();
-        assert_eq!(ran.code, Some(0), "{ran:?}");
+        one.end().ok();
     }
 }
 
@@ -54,8 +53,7 @@ fn run_never_runs_two_commands_at_once() {
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn append_uses_token_of_environment_and_refuses_old_one() {
     let nodes = Nodes::start();
-    let ran = nodes.run(&[], &format!("'{PROGRAM}' append log 'my turn' && echo $LOCK_TOKEN"));
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let ran = nodes.run(&[], &format!("'{PROGRAM}' append log 'my turn' && echo $LOCK_TOKEN")).ok();
     let token: u64 = ran.text().trim().parse().unwrap();
     assert_eq!(nodes.read("log"), format!("{token}\tmy turn\n"));
     let old = (token - 1).to_string();
@@ -116,8 +114,7 @@ fn lock_of_killed_holder_passes_on() {
     let mut holder = nodes.hold(SHORT_TTL);
     assert_eq!(holder.write("a line"), "written");
     holder.process.signal("KILL");
-    let ran = nodes.run(&[], "echo $LOCK_TOKEN");
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let ran = nodes.run(&[], "echo $LOCK_TOKEN").ok();
     assert!(ran.text().trim().parse::<u64>().unwrap() > holder.token);
 }
 
@@ -140,8 +137,7 @@ fn fence_refuses_stopped_holder_after_lease_expired() {
     let mut holder = nodes.hold(SHORT_TTL);
     assert_eq!(holder.write("the first"), "written");
     holder.process.signal("STOP");
-    let ran = nodes.run(&[], &format!("'{PROGRAM}' append fenced 'the second'"));
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    nodes.run(&[], &format!("'{PROGRAM}' append fenced 'the second'")).ok();
     holder.process.signal("CONT");
     let answer = holder.write("too late");
     assert!(answer.starts_with("refused: ") && answer.contains("is old"), "{answer}");
@@ -430,8 +426,7 @@ fn run_leaves_queue_on_sigterm() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn demo_succeeds_as_text() {
-    let ran = run(&["demo"]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let ran = run(&["demo"]).ok();
     for part in ["worker 5", "killed it", "refused: token"] {
         assert!(ran.text().contains(part), "no {part:?} in {ran:?}");
     }
@@ -440,8 +435,7 @@ fn demo_succeeds_as_text() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn demo_succeeds_as_json() {
-    let ran = run(&["demo", "--json"]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let ran = run(&["demo", "--json"]).ok();
     for line in ran.text().lines() {
         let event: serde_json::Value = serde_json::from_str(line).expect("JSON");
         assert!(event["event"].is_string(), "{line}");

@@ -8,6 +8,7 @@ mod model;
 mod stragglers;
 
 use raft_rsm::raft_core::Term;
+use test_support::assert_matches;
 
 use super::*;
 use crate::task::{Attempt, AttemptId, Counts, JobId, JobSpec, Split, TaskId};
@@ -44,6 +45,13 @@ pub(super) struct Table {
 }
 
 impl Table {
+    /// Returns a table with one job, and the id of this job.
+    fn with_job(spec: JobSpec) -> (Self, JobId) {
+        let mut table = Self::default();
+        let job = table.submit(spec);
+        (table, job)
+    }
+
     pub(super) fn apply(&mut self, command: Command) -> Response {
         self.index += 1;
         let context = self.context();
@@ -117,8 +125,7 @@ fn tasks(all: &[AttemptId]) -> Vec<TaskId> {
 
 #[test]
 fn ages_advance_between_entries_until_the_job_ends() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 3));
+    let (mut table, job) = Table::with_job(spec(1, 1, 3));
     table.wait(SECOND);
     table.begin(ANN, &[], 1);
     let view_at_3_s = |table: &Table| {
@@ -134,8 +141,7 @@ fn ages_advance_between_entries_until_the_job_ends() {
 
 #[test]
 fn phases_run_in_the_order_map_reduce_publish() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 2, 3));
+    let (mut table, job) = Table::with_job(spec(2, 2, 3));
     let maps = table.begin(ANN, &[], 9);
     assert_eq!(tasks(&maps), [TaskId::Map(0), TaskId::Map(1)]);
     table.finish(ANN, &maps);
@@ -152,8 +158,7 @@ fn phases_run_in_the_order_map_reduce_publish() {
 
 #[test]
 fn job_without_inputs_starts_with_reduce() {
-    let mut table = Table::default();
-    table.submit(spec(0, 1, 1));
+    let (mut table, _) = Table::with_job(spec(0, 1, 1));
     assert_eq!(tasks(&table.begin(ANN, &[], 9)), [TaskId::Reduce(0)]);
 }
 
@@ -194,8 +199,7 @@ fn submission_refuses_invalid_spec_with_reason() {
 
 #[test]
 fn full_queue_accepts_a_job_when_another_has_ended() {
-    let mut table = Table::default();
-    let first = table.submit(spec(1, 1, 1));
+    let (mut table, first) = Table::with_job(spec(1, 1, 1));
     for _ in 1..limits::JOBS_QUEUED_MAX {
         table.submit(spec(1, 1, 1));
     }
@@ -217,10 +221,8 @@ fn ended_jobs_are_forgotten_oldest_first() {
     assert_eq!(table.coordinator.query(Query::Job(jobs[1])), Answer::Job(None));
     assert_eq!(table.state(jobs[0]), JobState::Unfinished);
     // The token of the forgotten job can be used again.
-    assert!(matches!(
-        table.apply(Command::Submit { token: 1, spec: spec(1, 1, 1) }),
-        Response::Submitted(id) if id != jobs[1]
-    ));
+    let response = table.apply(Command::Submit { token: 1, spec: spec(1, 1, 1) });
+    assert_matches!(response, Response::Submitted(id) if id != jobs[1]);
 }
 
 #[test]
@@ -250,8 +252,7 @@ fn equally_busy_jobs_are_served_in_turn() {
 
 #[test]
 fn silent_worker_resumes_attempts_that_were_not_reassigned() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 1, 1));
+    let (mut table, job) = Table::with_job(spec(2, 1, 1));
     let maps = table.begin(ANN, &[], 2);
     for _ in 0..10 {
         table.wait(limits::LEASE);
@@ -271,8 +272,7 @@ fn silent_worker_resumes_attempts_that_were_not_reassigned() {
 
 #[test]
 fn expired_lease_hands_the_task_to_another_worker() {
-    let mut table = Table::default();
-    table.submit(spec(1, 1, 1));
+    let (mut table, _) = Table::with_job(spec(1, 1, 1));
     let first = table.begin(ANN, &[], 1);
     assert_eq!(table.coordinator.due(), Some(limits::LEASE));
     table.wait(3 * SECOND);
@@ -290,8 +290,7 @@ fn expired_lease_hands_the_task_to_another_worker() {
 
 #[test]
 fn first_finish_counts_after_its_lease_has_expired() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 1));
+    let (mut table, job) = Table::with_job(spec(1, 1, 1));
     let first = table.begin(ANN, &[], 1);
     table.wait(limits::LEASE);
     let second = table.begin(BOB, &[], 1);
@@ -305,8 +304,7 @@ fn first_finish_counts_after_its_lease_has_expired() {
 
 #[test]
 fn attempt_that_worker_does_not_name_is_given_back() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 1));
+    let (mut table, job) = Table::with_job(spec(1, 1, 1));
     table.begin(ANN, &[], 1);
     // The worker Ann did not receive the first answer, so her next command does not name the
     // attempt.
@@ -317,8 +315,7 @@ fn attempt_that_worker_does_not_name_is_given_back() {
 
 #[test]
 fn leaving_worker_gives_back_its_attempts() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 1, 1));
+    let (mut table, job) = Table::with_job(spec(2, 1, 1));
     let maps = table.begin(ANN, &[], 2);
     let reports = vec![Report::Finished(maps[0], Counts::default())];
     assert_eq!(table.apply(Command::Leave { worker: ANN, reports }), Response::Left);
@@ -346,8 +343,7 @@ fn task_that_fails_too_often_fails_only_its_own_job() {
 
 #[test]
 fn repeated_failure_report_counts_once() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 2));
+    let (mut table, job) = Table::with_job(spec(1, 1, 2));
     let begun = table.begin(ANN, &[], 1);
     let failed = || vec![Report::Failed(begun[0], "no".to_owned())];
     table.work(ANN, &[], failed(), 0);
@@ -357,8 +353,7 @@ fn repeated_failure_report_counts_once() {
 
 #[test]
 fn task_lost_with_its_workers_too_often_fails_its_job() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 1));
+    let (mut table, job) = Table::with_job(spec(1, 1, 1));
     for _ in 0..3 {
         assert_eq!(table.state(job), JobState::Unfinished);
         table.begin(ANN, &[], 1);
@@ -370,8 +365,7 @@ fn task_lost_with_its_workers_too_often_fails_its_job() {
 
 #[test]
 fn long_failure_text_is_truncated() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 2));
+    let (mut table, job) = Table::with_job(spec(1, 1, 2));
     let begun = table.begin(ANN, &[], 1);
     table.work(ANN, &[], vec![Report::Failed(begun[0], "ä".repeat(10_000))], 0);
     let text = &table.view(job).failures[0].text;
@@ -380,8 +374,7 @@ fn long_failure_text_is_truncated() {
 
 #[test]
 fn report_about_attempt_of_another_worker_is_ignored() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 1));
+    let (mut table, job) = Table::with_job(spec(1, 1, 1));
     let begun = table.begin(ANN, &[], 1);
     table.finish(BOB, &begun);
     table.work(BOB, &[], vec![Report::Failed(begun[0], "no".to_owned())], 0);
@@ -392,8 +385,7 @@ fn report_about_attempt_of_another_worker_is_ignored() {
 
 #[test]
 fn finish_report_of_unknown_attempt_is_ignored() {
-    let mut table = Table::default();
-    let job = table.submit(spec(1, 1, 1));
+    let (mut table, job) = Table::with_job(spec(1, 1, 1));
     let bogus =
         [id(job, TaskId::Map(0), 1), id(job, TaskId::Map(7), 1), id(job, TaskId::Publish, 0)];
     table.finish(ANN, &bogus);
@@ -404,8 +396,7 @@ fn finish_report_of_unknown_attempt_is_ignored() {
 
 #[test]
 fn cancelled_job_stops_its_attempts() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 1, 1));
+    let (mut table, job) = Table::with_job(spec(2, 1, 1));
     let maps = table.begin(ANN, &[], 2);
     assert_eq!(table.apply(Command::Forget { job }), Response::HasNotEnded);
     assert_eq!(table.apply(Command::Cancel { job }), Response::Cancelled);
@@ -421,8 +412,7 @@ fn cancelled_job_stops_its_attempts() {
 
 #[test]
 fn closed_coordinator_ends_workers_after_the_last_job() {
-    let mut table = Table::default();
-    let job = table.submit(spec(0, 1, 1));
+    let (mut table, job) = Table::with_job(spec(0, 1, 1));
     table.apply(Command::Close);
     let refused = table.apply(Command::Submit { token: 99, spec: spec(0, 1, 1) });
     assert!(matches!(refused, Response::Refused(_)));
@@ -488,7 +478,6 @@ fn admission_refuses_work_with_too_many_attempts() {
 
 #[test]
 fn worker_gets_at_most_slots_max_attempts_at_once() {
-    let mut table = Table::default();
-    table.submit(spec(3_000, 1, 1));
+    let (mut table, _) = Table::with_job(spec(3_000, 1, 1));
     assert_eq!(table.begin(ANN, &[], u32::MAX).len(), limits::SLOTS_MAX);
 }

@@ -74,13 +74,17 @@ impl Replica {
         members(self.node.configuration())
     }
 
+    /// Completes the leader's writes and lets `peers` acknowledge the log up to `index`.
+    pub(crate) fn acknowledge_up_to(&mut self, peers: &[u64], index: u64) {
+        self.persist_all();
+        for peer in peers {
+            self.receive(*peer, accepted(index));
+        }
+    }
+
     /// Completes the leader's writes and lets `peers` acknowledge the whole log.
     pub(crate) fn acknowledge(&mut self, peers: &[u64]) {
-        self.persist_all();
-        let last = self.node.last().index.0;
-        for peer in peers {
-            self.receive(*peer, accepted(last));
-        }
+        self.acknowledge_up_to(peers, self.node.last().index.0);
     }
 
     /// Delivers a message of the replica's term. Its sender is node `from` with the data directory
@@ -123,6 +127,13 @@ impl Cluster {
         let ids: Vec<u64> = configuration(text).members().iter().map(|m| m.id.0).collect();
         let members = ids.into_iter().map(|id| Replica::first_in(id, text));
         Cluster::new(members.chain(spares.iter().map(|id| Replica::first_in(*id, ""))))
+    }
+
+    /// Like [`Cluster::in_configuration`], after the election of node 1.
+    pub(crate) fn led_by_1_in(text: &str, spares: &[u64]) -> Cluster {
+        let mut cluster = Cluster::in_configuration(text, spares);
+        cluster.elect(1);
+        cluster
     }
 
     /// Requests a membership change from the leader `id`, and lets the cluster carry it out.

@@ -190,6 +190,7 @@ impl LeaderCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::status::new_status;
 
     #[test]
     fn linearizable_queries_prefer_leader_until_it_fails() {
@@ -271,9 +272,7 @@ mod tests {
     }
 
     fn status() -> Status {
-        let restored = raft_core::Restored::first_start(raft_core::Configuration::default());
-        let node = raft_core::Node::new(raft_core::Options::new(NodeId(1)), restored).unwrap();
-        crate::replica::raft::first_status(&node, None, 0, &crate::Options::new(NodeId(1)))
+        new_status(NodeId(1), raft_core::Configuration::default())
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::MembershipChange;
 use crate::codec::protocol::{self, Failure};
 use crate::sync::lock;
 use crate::testing::fakes::{FnConnector, Hooked, Inline};
+use crate::testing::status::new_status;
 use crate::testing::steady::SteadyRuntime;
 use crate::transport::CallError;
 
@@ -166,10 +167,7 @@ impl Connector for Moved {
 }
 
 fn status() -> Status {
-    let member = Member::new(LEADER, "host:9");
-    let restored = raft_core::Restored::first_start(Configuration::of_members([member], [], []));
-    let node = raft_core::Node::new(raft_core::Options::new(NodeId(1)), restored);
-    crate::replica::raft::first_status(&node.unwrap(), None, 0, &crate::Options::new(NodeId(1)))
+    new_status(NodeId(1), Configuration::of_members([Member::new(LEADER, "host:9")], [], []))
 }
 
 fn client_of(connector: &Arc<Moved>) -> Client<()> {

@@ -100,18 +100,17 @@ mod tests {
     use std::sync::Mutex;
 
     use futures::FutureExt;
-    use raft_core::{Configuration, Node, NodeId, Restored};
+    use raft_core::{Configuration, NodeId};
 
     use super::*;
     use crate::options::Options;
-    use crate::replica::raft::first_status;
+    use crate::testing::status::new_status;
 
     fn handle() -> Arc<Handle> {
         let options = Options::new(NodeId(1));
-        let restored = Restored::first_start(Configuration::default());
-        let node = Node::new(options.core.clone(), restored).unwrap();
+        let status = new_status(NodeId(1), Configuration::default());
         let intake = crate::replica::intake::Intake::new(&options);
-        Handle::new(&options, first_status(&node, None, 0, &options), intake, false)
+        Handle::new(&options, status, intake, false)
     }
 
     /// Logs the end of the work.

@@ -164,12 +164,13 @@ mod tests {
 
     use async_trait::async_trait;
     use bytes::Bytes;
-    use raft_core::{Configuration, Member, Node, Options, Restored};
+    use raft_core::{Configuration, Member};
 
     use super::*;
     use crate::Identity;
     use crate::codec::protocol;
     use crate::testing::fakes::{Identifying, Inline};
+    use crate::testing::status::new_status;
     use crate::transport::{CallError, IdentifyError};
 
     /// The cluster ids of the nodes at `host:1`, `host:2` and so on. `None` is a node that does not
@@ -187,10 +188,7 @@ mod tests {
             let named =
                 unnamed.with_voter(Member::of_incarnation(NodeId(3), Incarnation(7), address));
             let configuration = if to == NodeId(2) { named } else { unnamed };
-            let restored = Restored::first_start(configuration);
-            let node = Node::new(Options::new(to), restored).expect("it can be started");
-            let options = crate::Options::new(to);
-            let status = crate::replica::raft::first_status(&node, None, 0, &options);
+            let status = new_status(to, configuration);
             Ok(protocol::encode_response(Ok(&status)))
         }
 

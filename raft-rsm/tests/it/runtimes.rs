@@ -3,7 +3,7 @@
 /// Turns each function into a test under the simulated clock, unless it needs threads.
 macro_rules! on_each_runtime {
     (@test #[needs_threads] $name:ident) => {
-        const _: fn(super::On) = super::$name;
+        const _: fn(test_cluster::On) = super::$name;
     };
     (@test $name:ident) => {
         #[test]

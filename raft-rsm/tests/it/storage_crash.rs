@@ -7,13 +7,13 @@ use futures::executor::block_on;
 use raft_rsm::Storage;
 use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, NodeId, Payload, Restored,
-    SnapshotMeta, Term, TermRuns, Vote, Write, WriteId,
+    SnapshotMeta, Term, TermRuns, Vote, Write,
 };
 use raft_rsm::storage::{FileStorage, FileStorageOptions, MemoryStorage, StorageError};
 use test_support::short_or_long;
 
 use crate::storage_disk::TestDisk;
-use crate::storage_stand::{create, mix, open, options};
+use crate::storage_stand::{create, mix, open, options, write_of};
 
 /// The expected contents of a storage, in a simple form.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,13 +117,7 @@ impl Chance {
     /// Returns a random write that a node could make. The caller takes a snapshot before a write
     /// that resets or compacts.
     fn write(&mut self, model: &Model) -> Write {
-        let mut write = Write {
-            id: WriteId(0),
-            reset: None,
-            compact: None,
-            entries: Vec::new().into(),
-            hard_state: None,
-        };
+        let mut write = write_of(Vec::new());
         let mut last = model.last();
         let mut start = model.start.last;
         match self.below(12) {

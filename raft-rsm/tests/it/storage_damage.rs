@@ -7,16 +7,12 @@ use std::path::PathBuf;
 use futures::executor::block_on;
 use raft_rsm::Storage;
 use raft_rsm::raft_core::{
-    Configuration, Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Term, Write, WriteId,
+    Configuration, Entry, EntryId, LogIndex, NodeId, SnapshotMeta, Term, Write,
 };
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 
 use crate::storage_disk::TestDisk;
-use crate::storage_stand::{create, open, options};
-
-fn write(entries: Vec<Entry>) -> Write {
-    Write { id: WriteId(0), reset: None, compact: None, entries: entries.into(), hard_state: None }
-}
+use crate::storage_stand::{create, load, open, options, write_of};
 
 fn entry(index: u64, len: usize) -> Entry {
     Entry::command(EntryId::new(Term(1), LogIndex(index)), vec![0xa5; len])
@@ -28,11 +24,7 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 fn append(storage: &FileStorage, entry: Entry) -> Result<(), StorageError> {
-    block_on(storage.write(write(vec![entry])))
-}
-
-fn load(storage: &FileStorage) -> Restored {
-    block_on(storage.load()).unwrap()
+    block_on(storage.write(write_of(vec![entry])))
 }
 
 fn last(storage: &FileStorage) -> u64 {
@@ -198,7 +190,7 @@ fn record_inside_a_command_is_ignored() {
     let synced = disk.contents(&mark());
     let id = EntryId::new(Term(1), LogIndex(4));
     let command = [vec![0; 50], record].concat();
-    block_on(storage.write(write(vec![Entry::command(id, command)]))).unwrap();
+    block_on(storage.write(write_of(vec![Entry::command(id, command)]))).unwrap();
     drop(storage);
     let mut torn = disk.contents(&segment(1));
     torn[before + 40] ^= 1;
@@ -334,7 +326,7 @@ fn compaction_removes_only_earlier_segments() {
     let dir = options.dir.join("log");
     let all = disk.state_of_dir(&dir);
     assert!(all.len() > 10, "{all:?}");
-    let compact = |index| Write { compact: Some(meta(index)), ..write(Vec::new()) };
+    let compact = |index| Write { compact: Some(meta(index)), ..write_of(Vec::new()) };
     block_on(storage.write(compact(1))).unwrap();
     assert_eq!(disk.state_of_dir(&dir), all);
     block_on(storage.write(compact(50))).unwrap();
@@ -349,7 +341,7 @@ fn compaction_removes_only_earlier_segments() {
         assert_eq!(read[0].id.index, LogIndex(next));
         next += read.len() as u64;
     }
-    block_on(storage.write(Write { reset: Some(meta(500)), ..write(Vec::new()) })).unwrap();
+    block_on(storage.write(Write { reset: Some(meta(500)), ..write_of(Vec::new()) })).unwrap();
     assert_eq!(disk.state_of_dir(&dir).len(), 1);
     drop(storage);
     assert_eq!(load(&reopen(&disk).unwrap()).start, meta(500));
@@ -366,8 +358,8 @@ fn disk_holds_at_most_two_extra_segments() {
     for index in 1..=2000 {
         append(&storage, entry(index, 100)).unwrap();
         if index % 20 == 0 {
-            block_on(storage.write(Write { compact: Some(meta(index - 10)), ..write(Vec::new()) }))
-                .unwrap();
+            let write = Write { compact: Some(meta(index - 10)), ..write_of(Vec::new()) };
+            block_on(storage.write(write)).unwrap();
             let names = disk.state_of_dir(&dir);
             let bytes: usize = names.iter().map(|name| disk.contents(&dir.join(name)).len()).sum();
             assert!(bytes < 35_000, "{bytes} bytes in {names:?}");

@@ -15,7 +15,7 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions, Storage};
 use raft_rsm::testing::storage::StorageUnderTest;
 
 use crate::storage_disk::TestDisk;
-use crate::storage_stand::{InlineRuntime, create, create_files, open_files, options};
+use crate::storage_stand::{InlineRuntime, create, create_files, open_files, options, write_of};
 
 struct Disk {
     _dir: tempfile::TempDir,
@@ -61,16 +61,9 @@ fn write_does_not_wait_for_removal_of_old_segments() {
     let id = |index| EntryId::new(Term(1), LogIndex(index));
     let storage = start(InlineRuntime::without("remove segments"));
     for index in 1..=20 {
-        let entries = vec![Entry::command(id(index), "x")].into();
+        let append = write_of(vec![Entry::command(id(index), "x")]);
         let compact = (index == 20).then(|| SnapshotMeta::new(id(19), members.clone()));
-        block_on(storage.write(Write {
-            id: WriteId(index),
-            reset: None,
-            compact,
-            entries,
-            hard_state: None,
-        }))
-        .unwrap();
+        block_on(storage.write(Write { id: WriteId(index), compact, ..append })).unwrap();
     }
     drop(storage);
     assert!(files() >= 20);

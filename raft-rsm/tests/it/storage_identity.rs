@@ -7,6 +7,7 @@ use raft_rsm::raft_core::{Configuration, EntryId, LogIndex, NodeId, SnapshotMeta
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 use raft_rsm::{ClusterId, Storage};
+use test_support::assert_contains;
 
 use crate::storage_stand::{create_files, open_files};
 
@@ -28,7 +29,7 @@ fn refused(result: Result<FileStorage, StorageError>, place: &Path) -> String {
     let error = result.expect_err("it is refused");
     assert!(matches!(error, StorageError::Refused { .. }), "{error:?}");
     let sentence = error.to_string();
-    assert!(sentence.contains(place.to_str().unwrap()), "{sentence}");
+    assert_contains(&sentence, &[place.to_str().unwrap()]);
     sentence
 }
 
@@ -38,8 +39,7 @@ fn refused(result: Result<FileStorage, StorageError>, place: &Path) -> String {
 fn open_refuses_an_absent_or_empty_directory() {
     let dir = tempfile::tempdir().unwrap();
     let absent = dir.path().join("absent");
-    let sentence = refused(open_files(options(&absent)), &absent);
-    assert!(sentence.contains("no data of a node"), "{sentence}");
+    assert_contains(&refused(open_files(options(&absent)), &absent), &["no data of a node"]);
     assert!(!absent.exists());
     refused(open_files(options(dir.path())), dir.path());
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
@@ -49,10 +49,9 @@ fn open_refuses_an_absent_or_empty_directory() {
 fn create_refuses_a_directory_with_other_files() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("thesis.tex"), "years of work").unwrap();
-    let sentence = refused(create(options(dir.path())), dir.path());
-    assert!(sentence.contains("thesis.tex"), "{sentence}");
+    assert_contains(&refused(create(options(dir.path())), dir.path()), &["thesis.tex"]);
     let sentence = refused(open_files(options(dir.path())), dir.path());
-    assert!(sentence.contains("not a data directory"), "{sentence}");
+    assert_contains(&sentence, &["not a data directory"]);
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
 }
 
@@ -64,8 +63,7 @@ fn create_ignores_files_of_systems_and_file_managers() {
     for name in [".DS_Store", ".bashrc", "Desktop.ini"] {
         std::fs::write(dir.path().join(name), "").unwrap();
     }
-    let sentence = refused(open_files(options(dir.path())), dir.path());
-    assert!(sentence.contains("no data of a node"), "{sentence}");
+    assert_contains(&refused(open_files(options(dir.path())), dir.path()), &["no data of a node"]);
     drop(create(options(dir.path())).unwrap());
     open_files(options(dir.path())).unwrap();
 }
@@ -84,8 +82,7 @@ fn directory_sync_fails_where_there_is_none() {
 fn a_data_directory_is_created_once() {
     let dir = tempfile::tempdir().unwrap();
     let identity = create(options(dir.path())).unwrap().identity();
-    let sentence = refused(create(options(dir.path())), dir.path());
-    assert!(sentence.contains("already"), "{sentence}");
+    assert_contains(&refused(create(options(dir.path())), dir.path()), &["already"]);
     assert_eq!(open_files(options(dir.path())).unwrap().identity(), identity);
 }
 
@@ -105,19 +102,17 @@ fn open_refuses_another_node_or_cluster() {
     let dir = tempfile::tempdir().unwrap();
     drop(create(options(dir.path())).unwrap());
     let other = FileStorageOptions { node: NodeId(2), ..options(dir.path()) };
-    let sentence = refused(open_files(other), dir.path());
-    assert!(sentence.contains("belongs to node 1, not to node 2"), "{sentence}");
+    assert_contains(&refused(open_files(other), dir.path()), &["belongs to node 1, not to node 2"]);
     let other = FileStorageOptions { cluster: Some(ClusterId(8)), ..options(dir.path()) };
     let sentence = refused(open_files(other), dir.path());
-    assert!(sentence.contains("0000000000000007, not to 0000000000000008"), "{sentence}");
+    assert_contains(&sentence, &["0000000000000007, not to 0000000000000008"]);
 }
 
 #[test]
 fn open_accepts_the_stored_cluster_id() {
     let dir = tempfile::tempdir().unwrap();
     let of_whichever = FileStorageOptions { cluster: None, ..options(dir.path()) };
-    let sentence = refused(create(of_whichever.clone()), dir.path());
-    assert!(sentence.contains("none is given"), "{sentence}");
+    assert_contains(&refused(create(of_whichever.clone()), dir.path()), &["none is given"]);
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     let identity = create(options(dir.path())).unwrap().identity();
     assert_eq!(open_files(of_whichever.clone()).unwrap().identity(), identity);
@@ -154,8 +149,7 @@ fn another_format_is_refused() {
     let file = dir.path().join("identity");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("format 1", "format 9")).unwrap();
-    let sentence = refused(open_files(options(dir.path())), &file);
-    assert!(sentence.contains("format 9") && sentence.contains("format 4"), "{sentence}");
+    assert_contains(&refused(open_files(options(dir.path())), &file), &["format 9", "format 4"]);
 
     // Only `identity` shows a newer program. An unknown format in the log alone is damage.
     let segment = dir.path().join("log").join("00000000000000000001.log");
@@ -177,7 +171,7 @@ fn the_log_of_another_data_directory_is_refused() {
     drop(create(other).unwrap());
     std::fs::copy(two.path().join(&segment), one.path().join(&segment)).unwrap();
     let sentence = refused(open_files(options(one.path())), &one.path().join(&segment));
-    assert!(sentence.contains("another data directory"), "{sentence}");
+    assert_contains(&sentence, &["another data directory"]);
 }
 
 #[test]
@@ -205,6 +199,6 @@ fn error_names_a_path_that_is_not_a_directory() {
     {
         let error = result.expect_err("a file is in the way");
         assert!(matches!(error, StorageError::Io { .. }), "{error:?}");
-        assert!(error.to_string().contains(file.to_str().unwrap()), "{error}");
+        assert_contains(&error, &[file.to_str().unwrap()]);
     }
 }

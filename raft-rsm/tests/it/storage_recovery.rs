@@ -13,9 +13,10 @@ use raft_rsm::storage::{
     FileStorage, FileStorageOptions, Inspection, Recovered, Recovery, Restore, StorageError,
 };
 use raft_rsm::{Cluster, Incarnation, Storage};
+use test_support::assert_contains;
 
 use crate::storage_disk::TestDisk;
-use crate::storage_stand::{InlineRuntime, create, open, options};
+use crate::storage_stand::{InlineRuntime, create, load, open, options, write_of};
 
 fn old_members() -> Configuration {
     Configuration::of_members(
@@ -41,13 +42,8 @@ fn written() -> Write {
         vote: Some(Vote { candidate: NodeId(2), incarnation: Incarnation(3) }),
         commit: LogIndex(6),
     };
-    Write {
-        id: WriteId(1),
-        reset: None,
-        compact: None,
-        entries: (1..=10).map(|index| command(3, index)).collect::<Vec<_>>().into(),
-        hard_state: Some(hard_state),
-    }
+    let entries = (1..=10).map(|index| command(3, index)).collect();
+    Write { id: WriteId(1), hard_state: Some(hard_state), ..write_of(entries) }
 }
 
 /// The disk of a node from a cluster of three.
@@ -71,10 +67,6 @@ fn open_whichever(disk: &TestDisk) -> Result<FileStorage, StorageError> {
     open(disk, &FileStorageOptions { cluster: None, ..options() })
 }
 
-fn load(storage: &FileStorage) -> Restored {
-    block_on(storage.load()).unwrap()
-}
-
 fn entries(storage: &FileStorage, last: u64) -> Vec<Entry> {
     block_on(storage.read(LogIndex(1), LogIndex(last), 1 << 20)).unwrap().unwrap()
 }
@@ -85,10 +77,9 @@ fn recovery_keeps_all_entries_and_one_voter() {
     let recovered = recover(&disk, &alone()).unwrap();
     assert_eq!(recovered.last, EntryId::new(Term(3), LogIndex(10)));
     assert_eq!(recovered.commit, LogIndex(6));
-    let sentence = recovered.to_string();
-    assert!(sentence.contains("entries up to 6 are known to have been committed"), "{sentence}");
-    assert!(sentence.contains("lost, or replaced by what this log holds up to entry 10 of term 3"));
-    assert!(sentence.contains("from 7 to 10"), "{sentence}");
+    let kept = "entries up to 6 are known to have been committed";
+    let unknown = "lost, or replaced by what this log holds up to entry 10 of term 3";
+    assert_contains(&recovered, &[kept, unknown, "from 7 to 10"]);
 
     let storage = open_whichever(&disk).unwrap();
     assert_eq!(storage.identity(), recovered.identity);
@@ -138,8 +129,7 @@ fn recovered_node_leaves_the_old_cluster() {
     assert_ne!(recovered.identity.cluster, before.cluster);
     assert_ne!(recovered.identity.incarnation, before.incarnation);
     assert_eq!(recovered.identity.node, before.node);
-    let error = open(&disk, &options()).unwrap_err().to_string();
-    assert!(error.contains("belongs to cluster"), "{error}");
+    assert_contains(&open(&disk, &options()).unwrap_err(), &["belongs to cluster"]);
 }
 
 #[test]
@@ -168,8 +158,7 @@ fn recovery_refuses_non_members_and_directories_in_use() {
 fn recovery_refuses_a_node_that_was_never_a_member() {
     let disk = TestDisk::new(5);
     drop(create(&disk, &options(), Configuration::default()).unwrap());
-    let error = recovery(&disk).unwrap_err();
-    assert!(error.to_string().contains("never been a member"), "{error}");
+    assert_contains(&recovery(&disk).unwrap_err(), &["never been a member"]);
 }
 
 #[test]
@@ -206,10 +195,13 @@ fn repeated_recovery_reads_files_of_all_identities() {
     }
 }
 
-/// Whether node 1 is the only voter, with this incarnation.
-fn is_sole_voter(configuration: &Configuration, incarnation: Incarnation) -> bool {
-    let [voter] = configuration.voters() else { return false };
-    !configuration.is_joint() && voter.is(NodeId(1), incarnation)
+/// Asserts that node 1 is the only voter, with its current incarnation.
+#[track_caller]
+fn assert_sole_voter(storage: &FileStorage) {
+    let Restored { configurations, incarnation, .. } = load(storage);
+    let (_, configuration) = configurations.last().unwrap();
+    let [voter] = configuration.voters() else { panic!("{configuration:?}") };
+    assert!(!configuration.is_joint() && voter.is(NodeId(1), incarnation));
 }
 
 fn entries_len(storage: &FileStorage) -> u64 {
@@ -237,13 +229,11 @@ fn interrupted_recovery_can_be_repeated() {
                     open(&disk, &options()).expect_err("it is in use");
                 }
                 Ok(storage) => {
-                    let restored = load(&storage);
-                    let (_, configuration) = restored.configurations.last().unwrap();
-                    assert!(is_sole_voter(configuration, restored.incarnation));
+                    assert_sole_voter(&storage);
                     continue;
                 }
                 Err(StorageError::Refused { problem, .. }) => {
-                    assert!(problem.contains("once more"), "{problem}");
+                    assert_contains(&problem, &["once more"]);
                     interrupted += 1;
                 }
                 Err(error) => panic!("seed {seed}, {dies_after}: {error}"),
@@ -252,9 +242,7 @@ fn interrupted_recovery_can_be_repeated() {
                 .unwrap_or_else(|error| panic!("seed {seed}, {dies_after}: {error}"));
             disk.crash();
             let storage = open_whichever(&disk).unwrap();
-            let restored = load(&storage);
-            let (_, configuration) = restored.configurations.last().unwrap();
-            assert!(is_sole_voter(configuration, restored.incarnation));
+            assert_sole_voter(&storage);
             assert_eq!(entries(&storage, 10).len(), 10);
         }
     }
@@ -268,6 +256,8 @@ fn interrupt_copy(copy: impl Fn(&TestDisk) -> Result<(), StorageError>, check: i
     let dir = options().dir;
     let mut refused = 0;
     let is_incomplete = |error: StorageError| error.to_string().contains("the copy is incomplete");
+    let refuses_creation =
+        |disk: &TestDisk| create(disk, &options(), old_members()).is_err_and(is_incomplete);
     for seed in 0..test_support::short_or_long(2, 6) {
         for dies_after in 1.. {
             let disk = TestDisk::new(seed);
@@ -283,20 +273,14 @@ fn interrupt_copy(copy: impl Fn(&TestDisk) -> Result<(), StorageError>, check: i
             if names.iter().any(|name| name == "copy-incomplete") {
                 assert!(!is_done, "{case}");
                 assert!(open_whichever(&disk).is_err_and(is_incomplete), "{case}");
-                assert!(
-                    create(&disk, &options(), old_members()).is_err_and(is_incomplete),
-                    "{case}"
-                );
+                assert!(refuses_creation(&disk), "{case}");
                 assert!(back_up(&disk, &TestDisk::new(0)).is_err_and(is_incomplete), "{case}");
                 refused += 1;
                 // The second attempt is interrupted too, while it replaces the first one.
                 disk.die_after(1 + dies_after % 16);
                 copy(&disk).unwrap_err();
                 disk.crash();
-                assert!(
-                    create(&disk, &options(), old_members()).is_err_and(is_incomplete),
-                    "{case}"
-                );
+                assert!(refuses_creation(&disk), "{case}");
                 copy(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
                 disk.crash();
             } else if !is_done && names.iter().all(|name| name == "lock") {
@@ -317,6 +301,11 @@ fn back_up(from: &TestDisk, to: &TestDisk) -> Result<Inspection, StorageError> {
     Inspection::back_up_between(from.life(), dir, to.life(), dir)
 }
 
+fn copy_back(backup: &TestDisk, to: &TestDisk) -> Result<(), StorageError> {
+    let dir = options().dir;
+    Restore::begin_within(&*to.life(), &dir)?.copy_between(backup.life(), &dir, to.life()).map(drop)
+}
+
 #[test]
 fn interrupted_backup_is_refused_and_can_be_repeated() {
     let node = survivor(0);
@@ -330,13 +319,9 @@ fn interrupted_backup_is_refused_and_can_be_repeated() {
 fn restore_from_a_bad_source_keeps_the_earlier_copy() {
     let backup = TestDisk::new(0);
     let disk = TestDisk::new(0);
-    let dir = options().dir;
     back_up(&survivor(0), &backup).unwrap();
-    let copy = |from: &TestDisk| {
-        Restore::begin_within(&*disk.life(), &dir)?.copy_between(from.life(), &dir, disk.life())
-    };
-    copy(&backup).unwrap();
-    copy(&TestDisk::new(0)).unwrap_err();
+    copy_back(&backup, &disk).unwrap();
+    copy_back(&TestDisk::new(0), &disk).unwrap_err();
     recover(&disk, &alone()).unwrap();
     assert_eq!(entries(&open_whichever(&disk).unwrap(), 10), written().entries.to_vec());
 }
@@ -344,21 +329,15 @@ fn restore_from_a_bad_source_keeps_the_earlier_copy() {
 #[test]
 fn interrupted_restore_is_refused_and_can_be_repeated() {
     let backup = TestDisk::new(0);
-    let dir = options().dir;
     back_up(&survivor(0), &backup).unwrap();
     let restore = |disk: &TestDisk| {
-        Restore::begin_within(&*disk.life(), &dir)?.copy_between(
-            backup.life(),
-            &dir,
-            disk.life(),
-        )?;
+        copy_back(&backup, disk)?;
         recover(disk, &alone()).map(drop)
     };
     interrupt_copy(restore, |disk| {
         assert!(restore(disk).unwrap_err().to_string().contains("stop all nodes"));
         let storage = open_whichever(disk).unwrap();
-        let restored = load(&storage);
-        assert!(is_sole_voter(&restored.configurations.last().unwrap().1, restored.incarnation));
+        assert_sole_voter(&storage);
         assert_eq!(entries(&storage, 10), written().entries.to_vec());
     });
 }

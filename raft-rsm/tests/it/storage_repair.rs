@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures::executor::block_on;
 use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, LogIndex, Member, Node, NodeId, Options,
-    SnapshotMeta, Term, Write, WriteId,
+    SnapshotMeta, Term, Write,
 };
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Recovery, StorageError};
@@ -23,7 +23,7 @@ use raft_rsm::{Begin, Incarnation, ServeError, Status, Storage};
 use test_cluster::{MemoryCluster, assert_fails, simulated};
 
 use crate::storage_disk::TestDisk;
-use crate::storage_stand::{InlineRuntime, create};
+use crate::storage_stand::{InlineRuntime, create, write_of};
 
 const LAST: u64 = 12;
 
@@ -40,8 +40,7 @@ fn entry(index: u64) -> Entry {
 }
 
 fn append(index: u64) -> Write {
-    let entries = vec![entry(index)].into();
-    Write { id: WriteId(0), reset: None, compact: None, entries, hard_state: None }
+    write_of(vec![entry(index)])
 }
 
 /// Node 2, which answers each request with this status.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use futures::executor::block_on;
-use raft_rsm::ClusterId;
-use raft_rsm::raft_core::{Configuration, NodeId};
+use raft_rsm::raft_core::{Configuration, Entry, NodeId, Restored, Write, WriteId};
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
+use raft_rsm::{ClusterId, Storage};
 pub(crate) use test_cluster::{InlineRuntime, mix};
 
 use crate::storage_disk::TestDisk;
@@ -30,6 +30,14 @@ pub(crate) fn open(
 ) -> Result<FileStorage, StorageError> {
     let runtime = Arc::new(InlineRuntime::default());
     block_on(FileStorage::open(options.clone(), disk.life(), runtime))
+}
+
+pub(crate) fn write_of(entries: Vec<Entry>) -> Write {
+    Write { id: WriteId(0), reset: None, compact: None, entries: entries.into(), hard_state: None }
+}
+
+pub(crate) fn load(storage: &FileStorage) -> Restored {
+    block_on(storage.load()).unwrap()
 }
 
 /// Like [`create`], on real files.

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use test_support::{Process, ProcessCluster, eventually};
+use test_support::{Process, ProcessCluster, assert_contains, eventually};
 
 use crate::processes::{Programs, Run, end, line, ready_line};
 
@@ -269,7 +269,6 @@ fn raftctl_names_itself_in_help_and_completions() {
     let output = |line| site.raftctl(line).run().text().to_owned();
     assert!(output("restore --help").contains("raftctl restore --from"));
     for shell in ["completions bash", "completions zsh", "completion fish"] {
-        let script = output(shell);
-        assert!(script.contains("raftctl") && script.contains("accept-loss"), "{script}");
+        assert_contains(&output(shell), &["raftctl", "accept-loss"]);
     }
 }

@@ -12,7 +12,7 @@ use raft_rsm::storage::{Inspection, Recovered, Recovery, StorageError};
 use raft_rsm::{Begin, Consistency, NodeId, StopReason, block_on};
 use raft_sqlite::rusqlite::{Connection, OpenFlags};
 use test_cluster::{Kind, Site};
-use test_support::{Ran, eventually, skip};
+use test_support::{Ran, assert_contains, eventually, skip};
 
 use crate::{Machine, REPORT, rows};
 
@@ -33,6 +33,14 @@ pub(crate) fn stopped_site(count: usize) -> Site<Machine> {
 pub(crate) fn new_cluster(count: usize) -> Site<Machine> {
     let mut site = stopped_site(count);
     site.ids().into_iter().for_each(|id| site.begin(id, Begin::Anew));
+    site
+}
+
+/// Returns a running node that has 100 notes, and a stub in place of its snapshot.
+fn node_with_stub() -> Site<Machine> {
+    let site = new_cluster(1);
+    site.add(1..=100);
+    site.wait_for_stubs(&[1]);
     site
 }
 
@@ -87,10 +95,9 @@ fn panic_in_a_query_leaves_the_database_usable() {
     // There are more rounds than read views. A subscription uses the connection of the commands.
     for id in 1..=10 {
         site.add(id..=id);
-        let error = block_on(site.client.query(&query)).unwrap_err();
-        assert!(error.to_string().contains("planted"), "{error}");
+        assert_contains(&block_on(site.client.query(&query)).unwrap_err(), &["planted"]);
         let error = block_on(site.nodes[&1].subscribe(&query).next()).unwrap().unwrap_err();
-        assert!(error.to_string().contains("planted"), "{error}");
+        assert_contains(&error, &["planted"]);
     }
     assert_eq!(block_on(site.client.query(&COUNT.to_owned())), Ok(Ok("10".to_owned())));
 }
@@ -157,8 +164,7 @@ fn database_of_another_cluster_is_refused() {
     for (foreign, words) in [(&other, "belongs to cluster"), (&twin, "belongs to another cluster")]
     {
         fs::copy(foreign.path("1/state/state.db"), own.path("1/state/state.db")).unwrap();
-        let error = own.refusal();
-        assert!(error.contains(words) && error.contains("1/state away"), "{error}");
+        assert_contains(&own.refusal(), &[words, "1/state away"]);
     }
     fs::remove_dir_all(own.path("1/state")).unwrap();
     own.begin(1, Begin::Again);
@@ -178,8 +184,7 @@ fn migration_runs_when_all_members_have_it() {
     upgraded.begin(2, Begin::Again);
     (1..=2).for_each(|id| site.wait_for_file(id, "SELECT sum(length) FROM notes", "1000"));
     upgraded.stop_all();
-    let error = site.refusal();
-    assert!(error.contains("version 2"), "{error}");
+    assert_contains(&site.refusal(), &["version 2"]);
     assert_eq!(site.read(1, "PRAGMA user_version").unwrap(), "2");
 }
 
@@ -281,25 +286,18 @@ fn damaged_page_stops_the_node_and_the_restart_repairs_it() {
     fs::write(site.path("1/state/state.db"), damaged).unwrap();
     let all = "SELECT * FROM notes".to_owned();
     assert!(block_on(site.nodes[&1].query_with(all, Consistency::Stale)).is_err());
-    let reason = site.problem(1);
-    assert!(reason.contains("checksum") && reason.contains("restart the node"), "{reason}");
+    assert_contains(&site.problem(1), &["checksum", "restart the node"]);
     site.begin(1, Begin::Again);
     site.add(1..=6);
 }
 
 #[test]
 fn sole_copy_of_a_damaged_database_is_left_alone() {
-    let mut site = new_cluster(1);
-    site.add(1..=100);
-    site.wait_for_stubs(&[1]);
+    let mut site = node_with_stub();
     site.stop(1);
     let file = site.path("1/state/state.db");
     fs::write(&file, [7; 5000]).unwrap();
-    let error = site.refusal();
-    assert!(
-        error.contains("the database is lost or damaged") && error.contains("a backup"),
-        "{error}"
-    );
+    assert_contains(&site.refusal(), &["the database is lost or damaged", "a backup"]);
     assert_eq!(fs::read(file).unwrap(), [7; 5000]);
 }
 
@@ -325,15 +323,12 @@ fn database_from_before_an_earlier_recovery_is_refused() {
     let (mut site, old) = recover_from_damaged_log(1);
     recover(&site).unwrap();
     fs::write(site.path("1/state/state.db"), old).unwrap();
-    let error = site.refusal();
-    assert!(error.contains("the database"), "{error}");
+    assert_contains(&site.refusal(), &["the database"]);
 }
 
 /// Returns the stopped node, and its database from before the recovery.
 fn recover_from_damaged_log(times: usize) -> (Site<Machine>, Vec<u8>) {
-    let mut site = new_cluster(1);
-    site.add(1..=100);
-    site.wait_for_stubs(&[1]);
+    let mut site = node_with_stub();
     let raft = site.nodes[&1].clone();
     let insert = "INSERT INTO notes (text) VALUES ('cut off')";
     block_on(raft.propose(insert.to_owned())).unwrap().unwrap();
@@ -363,9 +358,7 @@ fn recover_from_damaged_log(times: usize) -> (Site<Machine>, Vec<u8>) {
 
 #[test]
 fn lost_database_is_neither_backed_up_nor_recovered() {
-    let mut site = new_cluster(1);
-    site.add(1..=100);
-    site.wait_for_stubs(&[1]);
+    let mut site = node_with_stub();
     site.stop(1);
     fs::remove_dir_all(site.path("1/state")).unwrap();
     site.refusal();

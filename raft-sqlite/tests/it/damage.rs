@@ -10,21 +10,21 @@ use tempfile::TempDir;
 use test_support::short_or_long;
 
 use crate::cluster::{Notes, new_cluster};
-use crate::{Machine, apply, query};
+use crate::{Machine, apply, on_disk, query};
 
 const DUMP: &str = "SELECT * FROM notes";
 
+/// Returns the position of the last `text` in the bytes of a file.
+fn last_position(bytes: &[u8], text: &str) -> usize {
+    bytes.windows(text.len()).rposition(|it| it == text.as_bytes()).unwrap()
+}
+
 fn filled() -> (Machine, TempDir) {
-    let mut machine = Machine::default();
-    let dir = tempfile::tempdir().unwrap();
-    machine.open(Some(dir.path())).unwrap();
+    let (dir, mut machine) = on_disk();
     machine.save(b"saved").unwrap();
     for number in 0..40 {
-        apply(
-            &mut machine,
-            &format!("INSERT INTO notes (text) VALUES (printf('note %0300d', {number}))"),
-        )
-        .unwrap();
+        let sql = format!("INSERT INTO notes (text) VALUES (printf('note %0300d', {number}))");
+        apply(&mut machine, &sql).unwrap();
         machine.commit(b"frame").unwrap();
     }
     (machine, dir)
@@ -33,9 +33,7 @@ fn filled() -> (Machine, TempDir) {
 /// Returns the files as a killed process leaves them.
 fn copy_of(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    for name in fs::read_dir(dir).unwrap().map(|it| it.unwrap().file_name()) {
-        fs::copy(dir.join(&name), copy.path().join(name)).unwrap();
-    }
+    test_support::copy_dir(dir, copy.path());
     copy
 }
 
@@ -111,9 +109,7 @@ fn changed_byte_enters_no_snapshot_and_no_later_page() {
         apply(&mut machine, "CREATE TABLE words AS SELECT 'lonely'").unwrap();
         machine.commit(b"frame").unwrap();
         machine.open(Some(dir.path())).unwrap();
-        change_byte(&dir.path().join("state.db"), |bytes| {
-            bytes.windows(6).rposition(|it| it == b"lonely").unwrap()
-        });
+        change_byte(&dir.path().join("state.db"), |bytes| last_position(bytes, "lonely"));
         (machine, dir)
     };
     let (machine, dir) = damaged();
@@ -146,8 +142,7 @@ fn crashed_before_records(sql: &str, commits: &[bool], is_damaged: bool) -> Temp
     let copy = copy_of(dir.path());
     fs::write(copy.path().join("checksums"), checksums).unwrap();
     if is_damaged {
-        let at = database.windows(6).rposition(|it| it == b"lonely").unwrap();
-        change_byte(&copy.path().join("state.db"), |_| at);
+        change_byte(&copy.path().join("state.db"), |_| last_position(&database, "lonely"));
     }
     copy
 }
@@ -186,9 +181,7 @@ fn database_with_lost_checksums_is_checked_by_sqlite() {
     drop(machine);
     fs::write(dir.path().join("checksums"), "").unwrap();
     // The text is in the table and in its index, which then differ.
-    change_byte(&dir.path().join("state.db"), |bytes| {
-        bytes.windows(7).rposition(|it| it == b"note 00").unwrap()
-    });
+    change_byte(&dir.path().join("state.db"), |bytes| last_position(bytes, "note 00"));
     // All nodes may have such an index, so this one keeps its database.
     let error = open(&dir).unwrap_err();
     assert!(error.kind() == ErrorKind::Other && error.to_string().contains("notes"), "{error}");
@@ -205,9 +198,7 @@ fn database_with_lost_checksums_is_checked_by_sqlite() {
 #[test]
 fn torn_copy_of_a_page_in_the_write_ahead_log_is_no_damage() {
     let dir = crashed_before_records("INSERT INTO words VALUES ('more')", &[false; 3], false);
-    change_byte(&dir.path().join("state.db"), |bytes| {
-        bytes.windows(6).rposition(|it| it == b"lonely").unwrap()
-    });
+    change_byte(&dir.path().join("state.db"), |bytes| last_position(bytes, "lonely"));
     let (mut machine, _) = open(&dir).unwrap();
     assert_eq!(query(&machine, "SELECT count(*) FROM words"), "4");
     machine.verify().unwrap();

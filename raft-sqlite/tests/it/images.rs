@@ -4,7 +4,7 @@ use std::fs;
 
 use raft_rsm::{Database, StateMachine};
 
-use crate::{Machine, apply, as_released, query};
+use crate::{Machine, apply, as_released, on_disk, query};
 
 const STATE: &str = r#"CREATE TABLE "odd ""name" (rowid, "b c" REAL, doubled AS ("b c" * 2) STORED)
     INSERT INTO "odd ""name" (_rowid_, rowid, "b c") VALUES (5, x'00ff', 0.1), (-9, CAST(x'ff00' AS TEXT), 2)
@@ -123,9 +123,7 @@ fn start_completes_an_interrupted_replacement() {
 
 #[test]
 fn write_ahead_log_starts_anew_under_steady_commits() {
-    let mut machine = Machine::default();
-    let dir = tempfile::tempdir().unwrap();
-    machine.open(Some(dir.path())).unwrap();
+    let (dir, mut machine) = on_disk();
     // The header of the file counts its restarts.
     let restarts = || {
         let mut wal = fs::File::open(dir.path().join("state.db-wal")).unwrap();
@@ -134,11 +132,8 @@ fn write_ahead_log_starts_anew_under_steady_commits() {
     };
     let before = restarts();
     let has_restarted = (0..5000).any(|number| {
-        apply(
-            &mut machine,
-            &format!("REPLACE INTO notes VALUES (1, printf('%0100000d', {number}))"),
-        )
-        .unwrap();
+        let sql = format!("REPLACE INTO notes VALUES (1, printf('%0100000d', {number}))");
+        apply(&mut machine, &sql).unwrap();
         machine.commit(b"frame").unwrap();
         apply(&mut machine, "SELECT 'keeps a transaction open'").unwrap();
         restarts() != before

@@ -10,23 +10,16 @@ use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery, Restore};
 use raft_rsm::{Begin, Database, NodeId, StateMachine, StopReason, block_on};
 use test_cluster::Site;
-use test_support::eventually;
+use test_support::{assert_matches, eventually};
 
 use crate::cluster::{Notes, new_cluster, stopped_site};
-use crate::{Machine, apply, query};
+use crate::{Machine, apply, on_disk, query};
 
 const COUNT: &str = "SELECT count(*) FROM notes";
 
-fn open(folder: &Path) -> Machine {
-    let mut machine = Machine::default();
-    machine.open(Some(folder)).unwrap();
-    machine
-}
-
 /// Returns the image of a database with one note.
 fn image() -> Vec<u8> {
-    let folder = tempfile::tempdir().unwrap();
-    let mut machine = open(folder.path());
+    let (_folder, mut machine) = on_disk();
     apply(&mut machine, "INSERT INTO notes (text) VALUES ('needle')").unwrap();
     machine.save(b"leader").unwrap();
     let view = machine.snapshot();
@@ -56,8 +49,7 @@ fn hidden_files(folder: &Path) -> Vec<PathBuf> {
 fn staged_image_becomes_the_database_with_right_checksums() {
     let image = image();
     for bookmark in [vec![1], vec![2; 50_000]] {
-        let folder = tempfile::tempdir().unwrap();
-        let mut machine = open(folder.path());
+        let (folder, mut machine) = on_disk();
         let replace = stage(&machine, &image).unwrap();
         assert_eq!(query(&machine, COUNT), "0");
         replace(&mut machine).unwrap();
@@ -71,8 +63,7 @@ fn staged_image_becomes_the_database_with_right_checksums() {
 
 #[test]
 fn page_that_changes_during_the_transfer_is_noticed() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut machine = open(folder.path());
+    let (folder, mut machine) = on_disk();
     let replace = stage(&machine, &image()).unwrap();
     let file = hidden_files(folder.path()).remove(0);
     let mut bytes = fs::read(&file).unwrap();
@@ -87,8 +78,7 @@ fn page_that_changes_during_the_transfer_is_noticed() {
 #[test]
 fn incomplete_image_leaves_the_database_and_no_file() {
     let image = image();
-    let folder = tempfile::tempdir().unwrap();
-    let mut machine = open(folder.path());
+    let (folder, mut machine) = on_disk();
     for length in [0, 12, image.len() - 4096, image.len() - 1] {
         assert!(stage(&machine, &image[..length]).is_err());
         assert!(hidden_files(folder.path()).is_empty());
@@ -123,8 +113,7 @@ fn interrupt_transfer(site: &mut Site<Machine>, old_count: u32) {
     eventually("the leader's state", || {
         site.read(3, COUNT)?.parse::<u32>().ok().filter(|it| *it > old_count)
     });
-    let reason = site.stop_reason(3);
-    assert!(matches!(reason, StopReason::Storage { .. }), "{reason}");
+    assert_matches!(site.stop_reason(3), StopReason::Storage { .. });
     site.stop_all();
 }
 

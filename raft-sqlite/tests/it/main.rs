@@ -22,7 +22,7 @@ mod trials;
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
-use raft_rsm::{Context, LogIndex, Rules, StateMachine, Term};
+use raft_rsm::{Context, Database, LogIndex, Rules, StateMachine, Term};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::rusqlite::functions::FunctionFlags;
 use raft_sqlite::rusqlite::types::ValueRef;
@@ -129,6 +129,14 @@ fn rows(connection: &Connection, sql: &str) -> Result<String, SqlError> {
         lines.push((0..columns).map(text).collect::<Vec<_>>().join("|"));
     }
     Ok(lines.join(" "))
+}
+
+/// Returns a new folder, and a machine whose database is in it.
+fn on_disk() -> (tempfile::TempDir, Machine) {
+    let mut machine = Machine::default();
+    let dir = tempfile::tempdir().unwrap();
+    machine.open(Some(dir.path())).unwrap();
+    (dir, machine)
 }
 
 fn apply(machine: &mut Machine, lines: &str) -> Result<String, SqlError> {

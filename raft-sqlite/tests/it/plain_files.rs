@@ -9,7 +9,7 @@ use raft_rsm::storage::{Inspection, Recovery};
 use raft_rsm::{Begin, MembershipChange, NodeId, block_on};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, export, import};
-use test_support::eventually;
+use test_support::{assert_contains, eventually};
 
 use crate::cluster::{Notes, stopped_site};
 use crate::{MIGRATIONS, Texts, rows, schema};
@@ -56,12 +56,8 @@ fn imported_file_reaches_a_new_node_and_is_exported() {
                 .unwrap(),
             "3|imported"
         );
-        assert!(
-            export::<Texts>(&site.path(source), &site.path(name))
-                .unwrap_err()
-                .to_string()
-                .contains("exists")
-        );
+        let error = export::<Texts>(&site.path(source), &site.path(name)).unwrap_err();
+        assert_contains(&error, &["exists"]);
     }
 }
 
@@ -98,6 +94,13 @@ fn round_trip<M: SqlMachine>(file: &Path, select: &str) -> String {
     rows(&Connection::open(dir.path().join("out.db")).unwrap(), select).unwrap()
 }
 
+/// Like [`round_trip`], for a new file that `sql` fills.
+fn round_trip_of<M: SqlMachine>(sql: &str, select: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    create(&dir.path().join("old.db"), sql);
+    round_trip::<M>(&dir.path().join("old.db"), select)
+}
+
 #[test]
 fn version_of_a_file_follows_its_number_and_its_meaning() {
     const TABLE: &str = "CREATE TABLE prices (item TEXT PRIMARY KEY, cents)";
@@ -113,14 +116,8 @@ fn version_of_a_file_follows_its_number_and_its_meaning() {
         (format!("{TABLE}; {INDEX}; {COLUMN}; {REBUILD}"), "5"),
         (other_words.to_owned(), "4"),
     ] {
-        let dir = tempfile::tempdir().unwrap();
-        create(&dir.path().join("old.db"), &sql);
         let select = "SELECT *, (SELECT count(*) FROM sqlite_schema WHERE name LIKE '%raft%' AND name <> '_raft_log_time') FROM pragma_user_version";
-        assert_eq!(
-            round_trip::<Shop>(&dir.path().join("old.db"), select),
-            format!("{expected}|0"),
-            "{sql}"
-        );
+        assert_eq!(round_trip_of::<Shop>(&sql, select), format!("{expected}|0"), "{sql}");
     }
 }
 
@@ -141,9 +138,8 @@ fn number_of_a_file_counts_unless_another_version_can_migrate() {
             UPDATE sqlite_schema SET sql = replace(sql, '(cents C', '(/* ' || CAST(x'f6' AS TEXT) || ' */ cents C')"
         ),
     ] {
-        let dir = tempfile::tempdir().unwrap();
-        create(&dir.path().join("old.db"), &format!("{sql}; PRAGMA user_version = 1"));
-        assert_eq!(round_trip::<Shop>(&dir.path().join("old.db"), "PRAGMA user_version"), "1", "{sql}");
+        let numbered = format!("{sql}; PRAGMA user_version = 1");
+        assert_eq!(round_trip_of::<Shop>(&numbered, "PRAGMA user_version"), "1", "{sql}");
     }
 }
 
@@ -178,18 +174,14 @@ fn schema_with_the_log_time_is_imported_and_exported() {
 
 #[test]
 fn log_time_continues_through_an_import_and_an_export() {
-    let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("old.db");
-    create(&file, &format!("{}; CREATE VIEW _raft_log_time AS SELECT 7000000000", MIGRATIONS[0]));
-    assert_eq!(round_trip::<Texts>(&file, "SELECT millis / 1000000000 FROM _raft_log_time"), "7");
+    let sql = format!("{}; CREATE VIEW _raft_log_time AS SELECT 7000000000", MIGRATIONS[0]);
+    assert_eq!(round_trip_of::<Texts>(&sql, "SELECT millis / 1000000000 FROM _raft_log_time"), "7");
 }
 
 #[test]
 fn file_may_lack_a_key_that_a_later_migration_adds() {
     schema!(Shop: "CREATE TABLE prices (item UNIQUE)", "CREATE UNIQUE INDEX once ON prices (item)");
-    let dir = tempfile::tempdir().unwrap();
-    create(&dir.path().join("old.db"), "CREATE TABLE prices (item)");
-    assert_eq!(round_trip::<Shop>(&dir.path().join("old.db"), "PRAGMA user_version"), "1");
+    assert_eq!(round_trip_of::<Shop>("CREATE TABLE prices (item)", "PRAGMA user_version"), "1");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use raft_rsm::{Begin, Context, QueryError, Raft, block_on};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use test_cluster::{Kind, Site, connect_options};
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use crate::rows;
 
@@ -58,9 +58,7 @@ fn with_node(
 
 #[track_caller]
 fn wait_for_running(test: usize, count: usize) {
-    eventually("the endless queries", || {
-        (RUNNING[test].load(Ordering::Relaxed) == count).then_some(())
-    });
+    wait_until("the endless queries", || RUNNING[test].load(Ordering::Relaxed) == count);
 }
 
 const HOUR: Duration = Duration::from_secs(3600);

@@ -10,8 +10,9 @@ use raft_rsm::testing::while_in_force;
 use raft_rsm::{Context, Database, LogIndex, StateMachine, Term};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
+use test_support::assert_contains;
 
-use crate::{Machine, apply, as_released, query};
+use crate::{Machine, apply, as_released, on_disk, query, schema};
 
 #[track_caller]
 pub(crate) fn assert_fails(machine: &mut Machine, lines: &str, words: &str) {
@@ -170,9 +171,7 @@ fn savepoint_within_a_statement_fails_only_the_command() {
 
 #[test]
 fn cached_statements_follow_the_schema() {
-    let machine = &mut Machine::default();
-    let dir = tempfile::tempdir().unwrap();
-    machine.open(Some(dir.path())).unwrap();
+    let (_dir, ref mut machine) = on_disk();
     let all = "SELECT * FROM notes";
     let reader = machine.reader().unwrap();
     for (change, expected) in
@@ -187,9 +186,7 @@ fn cached_statements_follow_the_schema() {
 
 #[test]
 fn wal_starts_again_although_queries_overlap() {
-    let machine = &mut Machine::default();
-    let dir = tempfile::tempdir().unwrap();
-    machine.open(Some(dir.path())).unwrap();
+    let (dir, ref mut machine) = on_disk();
     apply(machine, "CREATE TABLE blobs AS SELECT 0 AS data\nINSERT INTO notes DEFAULT VALUES")
         .unwrap();
     machine.commit(b"frame").unwrap();
@@ -222,24 +219,29 @@ fn wal_starts_again_although_queries_overlap() {
     assert!(has_started_again);
 }
 
-#[test]
-fn response_does_not_depend_on_earlier_commits() {
+/// Asserts that `second` gets the same response with and without a commit after `first`.
+#[track_caller]
+fn assert_commit_changes_no_response(first: &str, second: &str) {
     let responses = [false, true].map(|commits| {
         let machine = &mut Machine::default();
-        apply(machine, "INSERT INTO notes VALUES (7, 'a'), (8, 'b')").unwrap();
+        apply(machine, first).unwrap();
         if commits {
             machine.commit(b"frame").unwrap();
         }
-        apply(machine, "SELECT last_insert_rowid(), changes()")
+        apply(machine, second)
     });
     assert_eq!(responses[0], responses[1]);
 }
 
 #[test]
+fn response_does_not_depend_on_earlier_commits() {
+    let first = "INSERT INTO notes VALUES (7, 'a'), (8, 'b')";
+    assert_commit_changes_no_response(first, "SELECT last_insert_rowid(), changes()");
+}
+
+#[test]
 fn query_cannot_write_on_any_connection() {
-    let mut machine = Machine::<1>::default();
-    let dir = tempfile::tempdir().unwrap();
-    machine.open(Some(dir.path())).unwrap();
+    let (_dir, mut machine) = on_disk();
     let reader = machine.reader().unwrap();
     let sql = "INSERT INTO notes (text) VALUES ('a')";
     let error = machine.query(sql.to_owned()).unwrap_err();
@@ -250,22 +252,7 @@ fn query_cannot_write_on_any_connection() {
 
 #[test]
 fn wrong_migration_or_foreign_file_prevents_the_start() {
-    struct Typo;
-    impl SqlMachine for Typo {
-        type Command = ();
-        type Response = ();
-        type Query = ();
-        type Answer = ();
-        const MIGRATIONS: &[&str] = &["CREATE TABLE notes (text)", "DROP TABLE nots"];
-
-        fn apply(_: &Connection, _: &Context, (): ()) -> Result<(), SqlError> {
-            Ok(())
-        }
-
-        fn query(_: &Connection, (): ()) -> Result<(), SqlError> {
-            Ok(())
-        }
-    }
+    schema!(Typo: "CREATE TABLE notes (text)", "DROP TABLE nots");
     let dir = tempfile::tempdir().unwrap();
     let error = Sqlite::<Typo>::default().open(Some(dir.path())).unwrap_err();
     assert_eq!(
@@ -308,16 +295,18 @@ macro_rules! migrations {
 
 pub(crate) use migrations;
 
+/// Opens a new database on a disk, which tries all migrations.
+fn start<M: SqlMachine>() -> Result<(), String> {
+    let dir = tempfile::tempdir().unwrap();
+    Sqlite::<M>::default().open(Some(dir.path())).map(drop).map_err(|error| error.to_string())
+}
+
 #[test]
 fn migration_with_a_refused_call_prevents_the_start() {
     migrations!(Direct: "CREATE TABLE t (a)", "UPDATE t SET a = randomblob(8)");
     migrations!(Default: "CREATE TABLE t (a); CREATE TABLE u (a, b DEFAULT (random()))", "INSERT INTO u (a) SELECT a FROM t");
     migrations!(Zone: "CREATE TABLE t (a)", "UPDATE t SET a = datetime(a, 'localtime')");
     migrations!(Unused: "CREATE TABLE t (a)", "CREATE VIEW dice AS SELECT random()");
-    fn start<M: SqlMachine>() -> Result<(), String> {
-        let dir = tempfile::tempdir().unwrap();
-        Sqlite::<M>::default().open(Some(dir.path())).map(drop).map_err(|error| error.to_string())
-    }
     for error in [start::<Direct>(), start::<Default>(), start::<Zone>()] {
         assert!(error.as_ref().is_err_and(|it| it.contains("version 2 would fail")), "{error:?}");
     }
@@ -354,17 +343,15 @@ fn legacy_renaming_lasts_until_the_end_of_its_migration() {
     let machine = &mut Sqlite::<Legacy>::default();
     let view = "SELECT sql FROM sqlite_schema WHERE name = 'v'";
     assert!(machine.query(view.to_owned()).unwrap().ends_with("FROM a"));
-    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
-    while_in_force(2, || machine.migrate(&context));
+    while_in_force(2, || machine.migrate(&CONTEXT));
     assert!(machine.query(view.to_owned()).unwrap().ends_with(r#"FROM \"b\""#));
 }
 
 #[test]
 fn refused_pragma_of_a_migration_is_named() {
     migrations!(Tuned: "PRAGMA synchronous = OFF");
-    let folder = tempfile::tempdir().unwrap();
-    let error = Sqlite::<Tuned>::default().open(Some(folder.path())).unwrap_err();
-    assert!(error.to_string().ends_with("is not replicated: synchronous"), "{error}");
+    let error = start::<Tuned>().unwrap_err();
+    assert!(error.ends_with("is not replicated: synchronous"), "{error}");
 }
 
 #[test]
@@ -382,15 +369,11 @@ fn command_after_a_handled_rollback_has_a_fixed_error() {
 
 #[test]
 fn handled_rollback_does_not_show_the_latest_commit() {
-    let responses = [false, true].map(|commits| {
-        let machine = &mut Machine::default();
-        apply(machine, "CREATE TABLE late (a UNIQUE)\nINSERT INTO late VALUES (1)").unwrap();
-        if commits {
-            machine.commit(b"frame").unwrap();
-        }
-        apply(machine, "?INSERT OR ROLLBACK INTO late VALUES (1)\nSELECT * FROM late")
-    });
-    assert_eq!(responses[0], responses[1]);
+    let first = "CREATE TABLE late (a UNIQUE)\nINSERT INTO late VALUES (1)";
+    assert_commit_changes_no_response(
+        first,
+        "?INSERT OR ROLLBACK INTO late VALUES (1)\nSELECT * FROM late",
+    );
 }
 
 #[test]
@@ -403,9 +386,7 @@ fn failed_virtual_table_leaves_nothing_in_the_connection() {
 #[test]
 fn added_column_with_a_refused_call_prevents_the_start() {
     migrations!(Tokens: "CREATE TABLE t (a)", "ALTER TABLE t ADD COLUMN token DEFAULT (randomblob(16))");
-    let dir = tempfile::tempdir().unwrap();
-    let error = Sqlite::<Tokens>::default().open(Some(dir.path())).unwrap_err();
-    assert!(error.to_string().contains("randomblob() differs"), "{error}");
+    assert_contains(&start::<Tokens>().unwrap_err(), &["randomblob() differs"]);
 }
 
 #[test]
@@ -462,9 +443,7 @@ fn rollback_after_a_new_schema_keeps_a_full_text_index() {
 
 #[test]
 fn added_functions_work_on_each_connection() {
-    let machine = &mut Machine::default();
-    let dir = tempfile::tempdir().unwrap();
-    machine.open(Some(dir.path())).unwrap();
+    let (dir, ref mut machine) = on_disk();
     apply(machine, "CREATE INDEX own ON notes (twice(id), text COLLATE backwards)").unwrap();
     machine.save(b"saved").unwrap();
     machine.open(Some(dir.path())).unwrap();

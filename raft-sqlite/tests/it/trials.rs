@@ -7,7 +7,7 @@ use raft_rsm::testing::while_in_force;
 use raft_rsm::{Begin, Database, NodeId, Raft, StateMachine, block_on};
 use raft_sqlite::{SqlMachine, Sqlite};
 use test_cluster::{GROUP, Kind, Site};
-use test_support::{SetOnDrop, eventually};
+use test_support::{SetOnDrop, eventually, wait_until};
 
 use crate::cluster::Notes;
 use crate::sql::{CONTEXT, migrations};
@@ -102,7 +102,7 @@ fn writes_go_on_until_a_corrected_migration_is_in_force() {
     let is_over = AtomicBool::new(false);
     let wait_for_writes = || {
         let goal = added.load(Ordering::Relaxed) + 3;
-        eventually("writes", || (added.load(Ordering::Relaxed) >= goal).then_some(()));
+        wait_until("writes", || added.load(Ordering::Relaxed) >= goal);
     };
     let corrected = thread::scope(|scope| {
         let _ends_writer = SetOnDrop(&is_over);
@@ -121,9 +121,7 @@ fn writes_go_on_until_a_corrected_migration_is_in_force() {
         wait_for_writes();
         let corrected: [Raft<Sqlite<Corrected>>; 3] =
             [replace(site, one), replace(site, two), replace(site, three)];
-        eventually("version 2", || {
-            corrected.iter().all(|it| it.status().version == 2).then_some(())
-        });
+        wait_until("version 2", || corrected.iter().all(|it| it.status().version == 2));
         wait_for_writes();
         corrected
     });

@@ -1,6 +1,5 @@
 //! A client that reaches the cluster of another service.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -8,10 +7,10 @@ use std::time::Duration;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::TestCluster;
 use raft_rsm::transport::Connector;
-use raft_rsm::{Client, ClientError, Context, NodeId, SnapshotView, StateMachine, block_on};
+use raft_rsm::{Client, ClientError, Context, NodeId, StateMachine, block_on};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use test_cluster::patient_client;
+use test_cluster::{patient_client, snapshots_of};
 use test_support::TIME_LIMIT;
 
 use crate::fakes::FnConnector;
@@ -45,13 +44,7 @@ where
         self.0.into()
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        Box::new(|_: &mut dyn io::Write| Ok(()))
-    }
-
-    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 }
 
 fn started<const NAME: usize>() -> TestCluster<Count<NAME>> {

@@ -12,7 +12,7 @@ use raft_rsm::{
 use test_cluster::{
     Ahead, Command, Counter, ELECTION_TIMEOUT, Elections, Kind, Probe, connect_options,
 };
-use test_support::{TIME_LIMIT, eventually, free_address, free_members};
+use test_support::{TIME_LIMIT, assert_matches, eventually, free_address, free_members};
 
 use crate::sockets::{Sockets, on_both_transports};
 
@@ -186,24 +186,20 @@ fn serve_creates_a_replica_once_and_reopens_it() {
         block_on(serve(cluster, NodeId(id), &dir, begin, Counter::default()))
     };
 
-    let absent = start(&cluster, 1, Begin::Again).unwrap_err();
-    assert!(matches!(absent, ServeError::Storage(_)), "{absent}");
-    let stranger = start(&cluster, 9, Begin::Anew).unwrap_err();
-    assert!(matches!(stranger, ServeError::NotAMember { .. }), "{stranger}");
+    assert_matches!(start(&cluster, 1, Begin::Again).unwrap_err(), ServeError::Storage(_));
+    assert_matches!(start(&cluster, 9, Begin::Anew).unwrap_err(), ServeError::NotAMember { .. });
 
     for (n, begin) in (1..).zip([Begin::Anew, Begin::Again, Begin::Again]) {
         let raft = start(&cluster, 1, begin).unwrap();
         let client = connect_options(&cluster).connect::<Counter>();
         assert_eq!(block_on(client.session().propose(&Command::Inc)), Ok(n));
-        let twice = start(&cluster, 1, Begin::Again).unwrap_err();
-        assert!(matches!(twice, ServeError::Storage(_)), "{twice}");
+        assert_matches!(start(&cluster, 1, Begin::Again).unwrap_err(), ServeError::Storage(_));
         block_on(raft.shutdown());
         // The next start uses another address and a member list with more nodes. It must succeed
         // all the same.
         cluster = free_members(3).parse().unwrap();
     }
-    let anew = start(&cluster, 1, Begin::Anew).unwrap_err();
-    assert!(matches!(anew, ServeError::Storage(_)), "{anew}");
+    assert_matches!(start(&cluster, 1, Begin::Anew).unwrap_err(), ServeError::Storage(_));
 }
 
 #[test]
@@ -212,7 +208,7 @@ fn joining_replica_can_be_served_again_after_it_joined() {
     let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
     let early = site.begin_options(2, Begin::Join).runtime(clock.clone());
     let lonely = clock.in_steps_of(ELECTION_TIMEOUT, early.serve(Counter::default())).unwrap_err();
-    assert!(matches!(lonely, ServeError::Join(JoinError::NoAnswer { .. })), "{lonely}");
+    assert_matches!(lonely, ServeError::Join(JoinError::NoAnswer { .. }));
     assert!(!site.path(2).exists());
 
     let all = site.list().clone();

@@ -8,8 +8,8 @@ use std::path::Path;
 use futures::StreamExt;
 use raft_rsm::{Begin, NodeId, Raft, ServeOptions, block_on};
 use test_cluster::patient;
+use test_support::copy_dir;
 
-use crate::copy_dir;
 use crate::database_saves::blob;
 use crate::database_saves::blobs::Blobs;
 

@@ -13,9 +13,7 @@ use raft_rsm::storage::Inspection;
 use raft_rsm::testing::Counter;
 use raft_rsm::{Begin, Cluster, ClusterId, Context, NodeId, StateMachine, block_on};
 use test_cluster::{CLUSTER, Kind, assert_fails, connect_options, node_ids, snapshots_of};
-use test_support::eventually;
-
-use crate::copy_dir;
+use test_support::{copy_dir, eventually};
 
 pub(crate) const ONE: GroupId = GroupId(1);
 pub(crate) const TWO: GroupId = GroupId(2);

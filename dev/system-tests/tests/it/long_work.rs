@@ -11,7 +11,7 @@ use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Context, Impairment, NodeId, Options, Raft, SnapshotView, StateMachine, block_on};
 use test_cluster::Ahead;
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use crate::logs::{count_lines, record_logs};
 
@@ -77,28 +77,26 @@ fn long_migration_is_no_hang() {
         || (raft.status().impaired == [(NodeId(9201), Impairment::Restoring)]).then_some(());
     eventually("the migration", migrates);
     clock.put_ahead(5 * LONG);
-    eventually("the log line", || {
-        (count_lines(&["a migration takes long", "node=9201"]) == 1).then_some(())
-    });
+    wait_until("the log line", || count_lines(&["a migration takes long", "node=9201"]) == 1);
     // The answer follows a further round, so the status is at least as new as the log line.
     block_on(raft.followers());
     assert!(migrates().is_some() && !raft.status().machine_hangs);
     drop(end);
-    eventually("its end", || raft.status().impaired.is_empty().then_some(()));
+    wait_until("its end", || raft.status().impaired.is_empty());
     block_on(raft.shutdown());
 }
 
 #[test]
 fn request_compacts_the_log_that_long_work_has_kept() {
     let (raft, _) = start(9204, Duration::ZERO, channel().1);
-    eventually("the version", || (raft.status().version == 2).then_some(()));
+    wait_until("the version", || raft.status().version == 2);
     for time in [Duration::ZERO; 20].into_iter().chain([Duration::from_secs(4); 3]) {
         block_on(raft.propose(time)).unwrap();
     }
     eventually("a snapshot", || raft.status().snapshot);
     let kept_bytes = raft.status().log_bytes;
     block_on(raft.snapshot()).unwrap();
-    eventually("a shorter log", || (raft.status().log_bytes < kept_bytes / 2).then_some(()));
+    wait_until("a shorter log", || raft.status().log_bytes < kept_bytes / 2);
     block_on(raft.shutdown());
 }
 

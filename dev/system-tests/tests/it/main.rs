@@ -45,15 +45,3 @@ mod trial_restore;
 
 // `fakes.rs` is also a module of the library, and names these items by their paths there.
 use raft_rsm::{Identity, Runtime, transport};
-
-/// Copies a folder with all that it contains.
-fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let to = to.join(entry.file_name());
-        match entry.path().is_dir() {
-            true => copy_dir(&entry.path(), &to),
-            false => drop(std::fs::copy(entry.path(), to).unwrap()),
-        }
-    }
-}

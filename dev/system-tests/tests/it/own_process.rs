@@ -3,7 +3,7 @@
 use std::env;
 use std::process::Command;
 
-use test_support::Ran;
+use test_support::{Ran, assert_contains};
 
 const IS_CHILD: &str = "RAFT_TEST_IS_CHILD";
 
@@ -14,6 +14,5 @@ pub(crate) fn in_own_process(name: &str, test: fn()) {
     }
     let mut child = Command::new(env::current_exe().unwrap());
     let output = Ran::of(child.arg(name).env(IS_CHILD, "1")).ok().stdout;
-    let output = String::from_utf8_lossy(&output);
-    assert!(output.contains("ok. 1 passed"), "{output}");
+    assert_contains(&String::from_utf8_lossy(&output), &["ok. 1 passed"]);
 }

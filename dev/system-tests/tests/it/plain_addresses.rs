@@ -12,7 +12,7 @@ use raft_rsm::{
     block_on,
 };
 use test_cluster::{Ahead, Command, Counter, Kind, connect_options, node_ids};
-use test_support::{TIME_LIMIT, member_list};
+use test_support::{TIME_LIMIT, assert_contains, member_list};
 
 type Site = test_cluster::Site<Counter>;
 
@@ -108,8 +108,7 @@ fn status_works_without_leader_and_with_nodes_down() {
         assert_eq!((status.id, status.leader), (NodeId(1), None));
         let client = options.connect::<Counter>();
         assert_eq!(block_on(client.discover()), Ok(node_ids(&[1, 2, 3])));
-        let error = block_on(client.status(NodeId(3))).unwrap_err().to_string();
-        assert!(error.contains(site.address(3)), "{error}");
+        assert_contains(&block_on(client.status(NodeId(3))).unwrap_err(), &[site.address(3)]);
     }
 }
 
@@ -145,11 +144,10 @@ fn node_of_another_cluster_at_plain_address_is_not_used() {
     assert_eq!(chosen.nodes(), node_ids(&[1]));
 
     let tie = client(&[foreign.address(1), ours.address(1)].join(","));
-    let error = block_on(tie.discover()).unwrap_err().to_string();
-    assert!(error.contains("different clusters"), "{error}");
+    assert_contains(&block_on(tie.discover()).unwrap_err(), &["different clusters"]);
     let neither = options(&list).cluster_id(ClusterId(1)).connect::<Counter>();
     let error = block_on(neither.discover()).unwrap_err().to_string();
-    assert!(error.contains(&format!("not {}", ClusterId(1))), "{error}");
+    assert_contains(&error, &[&format!("not {}", ClusterId(1))]);
 }
 
 #[test]

@@ -8,9 +8,8 @@ use raft_rsm::raft_core::Member;
 use raft_rsm::storage::StorageError;
 use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, Role, ServeError, block_on};
 use test_cluster::{Command, Counter, Kind};
-use test_support::{eventually, free_address};
+use test_support::{copy_dir, eventually, free_address};
 
-use crate::copy_dir;
 use crate::logs::{has_line, record_logs};
 
 type Site = test_cluster::Site<Counter>;

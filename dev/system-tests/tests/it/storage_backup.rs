@@ -1,7 +1,7 @@
 //! Backups of data directories, and the clusters that are restored from them.
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -11,10 +11,8 @@ use raft_rsm::raft_core::{Configuration, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Inspection, Recovery, StorageError};
-use raft_rsm::{
-    Begin, Cluster, ClusterId, Context, Raft, ServeOptions, SnapshotView, StateMachine,
-};
-use test_cluster::{InlineRuntime, patient};
+use raft_rsm::{Begin, Cluster, ClusterId, Context, Raft, ServeOptions, StateMachine};
+use test_cluster::{InlineRuntime, patient, snapshots_of};
 
 use crate::fakes::Hooked;
 
@@ -50,17 +48,7 @@ impl StateMachine for Tokens {
         self.recovered
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let bytes = self.recovered.to_le_bytes();
-        Box::new(move |image: &mut dyn Write| image.write_all(&bytes))
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        let mut bytes = [0; 8];
-        image.read_exact(&mut bytes)?;
-        self.recovered = u64::from_le_bytes(bytes);
-        Ok(())
-    }
+    snapshots_of!(self.recovered);
 
     fn saved_bookmark(&self) -> Option<Vec<u8>> {
         Some(self.bookmark.as_ref()?.lock().unwrap().clone())

@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::executor::block_on;
 use raft_rsm::Runtime;
-use raft_rsm::raft_core::{Envelope, Incarnation, Member, Message, NodeId, Term};
+use raft_rsm::raft_core::{Incarnation, Member, Message, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::transport::Network;
 use raft_rsm::transport::memory::{Faults, MemoryNetwork, MemoryOptions};
 use raft_rsm::transport::{CallError, Connector, Inbox, Packet, Reply, Service, Transport};
-use test_cluster::Ahead;
-use test_support::TIME_LIMIT;
+use test_cluster::{Ahead, envelope};
+use test_support::{TIME_LIMIT, assert_matches};
 
 struct Memory {
     runtime: Arc<dyn Runtime>,
@@ -95,14 +95,7 @@ fn arrivals(seed: u64, packets: u64, prepare: impl FnOnce(&MemoryNetwork)) -> Ve
     }
     let send = |term| {
         let message = Message::VoteResponse { candidate: Incarnation(0), granted: true };
-        transports[0].send(Packet::Raft(Envelope {
-            from: ONE,
-            incarnation: Incarnation(0),
-            is_meant: true,
-            to: TWO,
-            term: Term(term),
-            message,
-        }));
+        transports[0].send(Packet::Raft(envelope(ONE, TWO, term, message)));
     };
     prepare(&network);
     (0..packets).for_each(send);
@@ -205,8 +198,7 @@ fn partitioned_client_cannot_reach_other_nodes() {
     let connector = network.connector();
     connector.set_reach(Some(&[ONE]));
     let call = |to| block_on(connector.call(to, Bytes::from("x"), Duration::from_millis(50)));
-    let error = call(TWO).unwrap_err();
-    assert!(matches!(error, CallError::MaybeSent { .. }), "{error}");
+    assert_matches!(call(TWO).unwrap_err(), CallError::MaybeSent { .. });
     connector.set_reach(None);
     let call = |to| block_on(connector.call(to, Bytes::from("x"), TIME_LIMIT));
     assert_eq!(call(TWO), Ok(Bytes::from("x")));
@@ -226,5 +218,5 @@ fn shutdown_answers_the_calls_in_transit() {
     let call = || connector.call(ONE, Bytes::from_static(b"x"), TIME_LIMIT);
     let (before, (), after) = block_on(futures::future::join3(call(), node.shutdown(), call()));
     assert_eq!(before.unwrap(), "x");
-    assert!(matches!(after, Err(CallError::NotSent { .. })), "{after:?}");
+    assert_matches!(after, Err(CallError::NotSent { .. }));
 }

@@ -11,8 +11,8 @@ use raft_rsm::transport::{
     Transport,
 };
 use raft_rsm::{Cluster, Identity, Incarnation, Runtime};
-use test_cluster::CLUSTER;
-use test_support::TIME_LIMIT;
+use test_cluster::{CLUSTER, patient_limits};
+use test_support::assert_contains;
 
 use crate::sockets::Sockets;
 use crate::transport_tokio::runtime as tokio_runtime;
@@ -48,20 +48,9 @@ pub(crate) fn options(id: NodeId, listen: &str) -> TcpOptions {
     let identity = Identity { cluster: CLUSTER, node: id, incarnation: incarnation(id) };
     let peers = cluster([(id, listen)].into_iter());
     // A shutdown waits this long for an open request. A node repeats a dial that times out.
-    let limits = TcpLimits { connect_timeout: TcpLimits::default().connect_timeout, ..limits() };
+    let limits =
+        TcpLimits { connect_timeout: TcpLimits::default().connect_timeout, ..patient_limits() };
     TcpOptions { identity, listen: listen.to_owned(), advertise: None, peers, limits }
-}
-
-/// Returns limits that a slow machine does not reach. If a shutdown hangs, they make the test visibly slow.
-fn limits() -> TcpLimits {
-    TcpLimits {
-        connect_timeout: TIME_LIMIT,
-        handshake_timeout: TIME_LIMIT,
-        write_timeout: TIME_LIMIT,
-        silence_max: TIME_LIMIT,
-        shutdown_timeout: TIME_LIMIT,
-        ..TcpLimits::default()
-    }
 }
 
 fn incarnation(id: NodeId) -> Incarnation {
@@ -98,8 +87,12 @@ impl Network for Tcp {
         let nodes = self.nodes.lock().unwrap();
         let nodes = cluster(nodes.iter().map(|(id, node)| (*id, &*node.address)));
         match self.sockets {
-            Sockets::Std => TcpConnector::new(nodes, Some(CLUSTER), limits(), self.runtime()),
-            Sockets::Tokio => TokioConnector::new(nodes, Some(CLUSTER), limits(), tokio_runtime()),
+            Sockets::Std => {
+                TcpConnector::new(nodes, Some(CLUSTER), patient_limits(), self.runtime())
+            }
+            Sockets::Tokio => {
+                TokioConnector::new(nodes, Some(CLUSTER), patient_limits(), tokio_runtime())
+            }
         }
     }
 }
@@ -112,6 +105,5 @@ fn bind_error_names_an_address_in_use() {
     let bind = |listen: &str| TcpTransport::bind(options(NodeId(1), listen), Arc::clone(&runtime));
     let first = bind("127.0.0.1:0").unwrap();
     let address = first.local_address().to_string();
-    let error = bind(&address).unwrap_err().to_string();
-    assert!(error.contains(&address), "{error}");
+    assert_contains(&bind(&address).unwrap_err(), &[&address]);
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::TokioTransport;
+use test_support::assert_contains;
 
 use crate::sockets::Sockets;
 use crate::transport_tcp::{Tcp, options};
@@ -26,6 +27,5 @@ fn bind_error_names_an_address_in_use() {
         |listen: &str| TokioTransport::bind(options(NodeId(1), listen), Arc::clone(&runtime));
     let first = bind("127.0.0.1:0").unwrap();
     let address = first.local_address().to_string();
-    let error = bind(&address).unwrap_err().to_string();
-    assert!(error.contains(&address), "{error}");
+    assert_contains(&bind(&address).unwrap_err(), &[&address]);
 }

@@ -34,6 +34,15 @@ fn put_at(store: &mut Store, index: u64, key: &str) {
     assert_eq!(apply(store, &context(index, 0), command), written(version.0 + 1));
 }
 
+/// Applies a transaction without conditions.
+fn write_at(store: &mut Store, index: u64, writes: Vec<Write>) {
+    apply(store, &context(index, 0), Command::Transact(Transaction { conditions: vec![], writes }));
+}
+
+fn empty_put(key: &str) -> Write {
+    Write::Put { key: key.to_owned(), value: Bytes::new(), lease: None }
+}
+
 fn told(of: &[(&str, u64)]) -> Vec<(String, u64)> {
     of.iter().map(|(key, revision)| ((*key).to_owned(), *revision)).collect()
 }
@@ -64,8 +73,7 @@ fn history_keeps_last_revision_beyond_size_limit() {
         value: Bytes::from(vec![0; 100]),
         lease: None,
     };
-    let transaction = Transaction { conditions: Vec::new(), writes: (0..20).map(put).collect() };
-    apply(&mut store, &context(2, 0), Command::Transact(transaction));
+    write_at(&mut store, 2, (0..20).map(put).collect());
     assert_eq!(events(&store, "", from(2)).0.len(), 20);
     assert!(matches!(changes(&store, "", from(1)), Changes::Compacted { .. }));
     put_at(&mut store, 3, "a");
@@ -95,9 +103,7 @@ fn long_answer_continues_within_same_revision() {
         lease: None,
     };
     for index in 1..=3 {
-        let writes = (0..8).map(write).collect();
-        let transaction = Transaction { conditions: vec![], writes };
-        apply(&mut store, &context(index, 0), Command::Transact(transaction));
+        write_at(&mut store, index, (0..8).map(write).collect());
     }
     let mut all = Vec::new();
     let mut cursor = from(1);
@@ -138,10 +144,7 @@ fn history_forgets_whole_revisions() {
     let limits = Limits { history_bytes_max: 2000, ..Limits::default() };
     let mut store = Store::new(limits);
     for index in 1..=20 {
-        let write =
-            |key: &str| Write::Put { key: key.to_owned(), value: Bytes::new(), lease: None };
-        let transaction = Transaction { conditions: vec![], writes: vec![write("a"), write("b")] };
-        apply(&mut store, &context(index, 0), Command::Transact(transaction));
+        write_at(&mut store, index, vec![empty_put("a"), empty_put("b")]);
     }
     let Changes::Compacted { oldest } = changes(&store, "", from(1)) else { panic!() };
     assert!(is_ready(&store, "", from(1), 20), "it need not wait to hear that");
@@ -178,10 +181,7 @@ fn snapshot_does_not_grow_with_number_of_writes() {
 #[test]
 fn position_can_count_only_watched_events() {
     let mut store = Store::default();
-    let write = |key: &str| Write::Put { key: key.to_owned(), value: Bytes::new(), lease: None };
-    let writes = ["x1", "a1", "x2", "a2", "x3", "a3", "x4"].map(write).into();
-    let transaction = Transaction { conditions: vec![], writes };
-    apply(&mut store, &context(3, 0), Command::Transact(transaction));
+    write_at(&mut store, 3, ["x1", "a1", "x2", "a2", "x3", "a3", "x4"].map(empty_put).into());
     for (seen, rest) in [(0, 3), (1, 2), (2, 1), (3, 0), (9, 0)] {
         let cursor = Cursor::after_watched(Revision(3), seen);
         let (told, next) = events(&store, "a", cursor);
@@ -227,14 +227,9 @@ fn idle_watch_continues_after_restore() {
 #[test]
 fn watch_between_changes_of_one_revision_is_lost_at_restore() {
     let mut store = Store::default();
-    let put = |key: &str| Write::Put { key: key.to_owned(), value: Bytes::new(), lease: None };
     let delete = Write::Delete { key: "b".to_owned() };
-    let writes = vec![put("a"), put("a"), put("b"), delete, put("b")];
-    apply(
-        &mut store,
-        &context(1, 0),
-        Command::Transact(Transaction { conditions: vec![], writes }),
-    );
+    let writes = vec![empty_put("a"), empty_put("a"), empty_put("b"), delete, empty_put("b")];
+    write_at(&mut store, 1, writes);
     let restored = restored(&image_of(&store)).unwrap();
     for seen in 0..=5 {
         let changes = changes(&restored, "", Cursor::after_watched(Revision(1), seen));
@@ -248,12 +243,9 @@ fn snapshot_has_limited_number_of_deletions() {
     let mut store = Store::default();
     let long = "k".repeat(100_000);
     for index in 1..=100 {
-        put_at(&mut store, 2 * index - 1, &format!("{long}{index}"));
-        apply(
-            &mut store,
-            &context(2 * index, 0),
-            Command::Delete { key: format!("{long}{index}"), version: None },
-        );
+        let key = format!("{long}{index}");
+        put_at(&mut store, 2 * index - 1, &key);
+        apply(&mut store, &context(2 * index, 0), Command::Delete { key, version: None });
     }
     let image = image_of(&store);
     assert!((8_000_000..8_400_000).contains(&image.len()), "{}", image.len());
@@ -269,8 +261,7 @@ fn watch_gets_deletion_at_revision_of_lease_end() {
     apply(&mut store, &context(1, 0), Command::Grant { ttl: Duration::from_secs(5) });
     let lease = Some(LeaseId(1));
     let write = Write::Put { key: "k".to_owned(), value: Bytes::new(), lease };
-    let transaction = Transaction { conditions: vec![], writes: vec![write] };
-    apply(&mut store, &context(2, 0), Command::Transact(transaction));
+    write_at(&mut store, 2, vec![write]);
     store.advance(&context(7, 5));
     assert_eq!(events(&store, "k", from(3)), (told(&[("k", 7)]), from(8)));
 }

@@ -4,13 +4,12 @@ use serde_json::json;
 use test_support::free_members;
 use test_support::http::{ask, connect, get, put, read, send};
 
-use super::{cluster, leader};
+use super::lone_node;
 use crate::process::run;
 
 #[test]
 fn invalid_requests_get_common_error_response() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     for (method, path, status, code) in [
         ("GET", "/index.html", 404, "no-route"),
         ("GET", "/v1", 404, "no-route"),
@@ -46,8 +45,7 @@ fn invalid_requests_get_common_error_response() {
 
 #[test]
 fn ambiguous_or_partial_request_changes_nothing() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     put(node, "/v1/kv/k", b"0123456789").is(201);
     for headers in [
         "",
@@ -66,8 +64,7 @@ fn ambiguous_or_partial_request_changes_nothing() {
 /// request.
 #[test]
 fn connection_ends_after_request_with_two_lengths() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let request = "PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 6\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n";
     let next = "PUT /v1/kv/smuggled HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\n\r\nv";
     let response = send(node, format!("{request}{next}").as_bytes());
@@ -77,8 +74,7 @@ fn connection_ends_after_request_with_two_lengths() {
 
 #[test]
 fn options_lists_the_methods_of_a_route() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let options = |path| ask(node, "OPTIONS", path, &[], b"").is(204).header("allow").to_owned();
     assert_eq!(options("/v1/kv/k"), "GET,HEAD,PUT,DELETE");
     assert_eq!(options("/v1/transactions"), "POST");
@@ -110,8 +106,7 @@ fn node_refuses_invalid_http_options() {
 
 #[test]
 fn invalid_condition_is_refused_without_a_write() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     for method in ["PUT", "DELETE"] {
         for (name, value) in [
             ("if-match", "3"),
@@ -136,8 +131,7 @@ fn invalid_condition_is_refused_without_a_write() {
 
 #[test]
 fn requests_above_limits_are_refused() {
-    let cluster = cluster(1, &["--value-bytes-max", "1000", "--key-bytes-max", "10"]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&["--value-bytes-max", "1000", "--key-bytes-max", "10"]);
     put(node, "/v1/kv/k", &[b'x'; 1000]).is(201);
     put(node, "/v1/kv/k", &[b'x'; 1001]).fails(413, "body-too-large");
     put(node, "/v1/kv/k", &vec![b'x'; 20_000_000]).fails(413, "body-too-large");
@@ -163,8 +157,7 @@ fn requests_above_limits_are_refused() {
 
 #[test]
 fn too_large_head_is_refused() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let long = "x".repeat(40_000);
     ask(node, "GET", "/v1/kv/k", &[("x", &long)], b"").fails(431, "head-too-large");
     get(node, &format!("/v1/kv/{long}")).fails(431, "head-too-large");
@@ -181,8 +174,7 @@ fn too_large_head_is_refused() {
 
 #[test]
 fn node_survives_malformed_http() {
-    let mut cluster = cluster(1, &[]);
-    let node = leader(&cluster).to_owned();
+    let (mut cluster, node) = lone_node(&[]);
     for bytes in
         [&b"GET\r\n\r\n"[..], b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc", b"GET / HTTP/9.9\r\n\r\n"]
     {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use test_support::http::{get, put};
 use test_support::{Browser, Process, eventually, wait_until};
 
-use super::{cluster, leader};
+use super::lone_node;
 use crate::process::Cluster;
 
 /// A cluster of one node with a snapshot of 4 MB, and a node 2 behind a slow link.
@@ -24,8 +24,7 @@ struct Joining {
 
 impl Joining {
     fn start() -> Joining {
-        let mut cluster = cluster(1, &[]);
-        let node = leader(&cluster).to_owned();
+        let (mut cluster, node) = lone_node(&[]);
         // The log keeps its last 4 MiB, so the values must be larger than that.
         for key in [0, 1, 2, 3, 4, 5, 6, 7, 0, 1] {
             assert!(put(&node, &format!("/v1/kv/{key}"), &vec![7; 500_000]).status < 300);

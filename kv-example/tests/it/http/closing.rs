@@ -2,9 +2,9 @@
 
 use std::io::{BufReader, Write};
 
-use test_support::http::{Response, connect, read, read_head};
+use test_support::http::{Response, connect, open_stream, read};
 
-use super::{cluster, leader};
+use super::lone_node;
 
 /// Sends a whole request, and only then reads the response. Unlike `http::send`, this function
 /// fails on a write error, because many real clients discard the response after such an error.
@@ -20,8 +20,7 @@ fn send_all(node: &str, path: &str, body_bytes: usize) -> Response {
 
 #[test]
 fn client_that_sends_all_first_gets_early_response() {
-    let cluster = cluster(1, &["--value-bytes-max", "1000"]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&["--value-bytes-max", "1000"]);
     for (path, body_bytes, status, code) in [
         ("/v1/kv/k", 30_000_000, 413, "body-too-large"),
         ("/v1/kv/a/b", 3_000_000, 400, "bad-key"),
@@ -36,12 +35,8 @@ fn client_that_sends_all_first_gets_early_response() {
 
 #[test]
 fn clients_of_refused_connections_get_503() {
-    let cluster = cluster(1, &["--http-connections-max", "1"]);
-    let node = leader(&cluster);
-    let mut watch = connect(node);
-    watch.write_all(b"GET /v1/watch?from=1 HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-    let mut watch = BufReader::new(watch);
-    read_head(&mut watch).is(200);
+    let (_cluster, node) = &lone_node(&["--http-connections-max", "1"]);
+    let _watch = open_stream(node, "/v1/watch?from=1");
     std::thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| (0..25).for_each(|_| drop(send_all(node, "/v1/kv/k", 1000).is(503))));

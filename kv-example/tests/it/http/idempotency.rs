@@ -1,16 +1,15 @@
 //! Tests of writes that are sent twice with an `Idempotency-Key`.
 
 use test_support::http::{ask, get, put};
-use test_support::wait_until;
+use test_support::{assert_contains, wait_until};
 
-use super::{cluster, leader};
+use super::{cluster, leader, lone_node};
 
 const NAME: &str = "idempotency-key";
 
 #[test]
 fn repeated_write_with_idempotency_key_is_made_once() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let write = |method, value: &[u8], name| ask(node, method, "/v1/kv/k", &[(NAME, name)], value);
     for _ in 0..2 {
         // The repeated request gets the first response, which says that it created the key.
@@ -62,8 +61,7 @@ fn write_is_repeated_after_upgrade_of_store() {
 
 #[test]
 fn idempotency_key_is_refused_for_another_request() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let write = |path, value: &[u8], name| ask(node, "PUT", path, &[(NAME, name)], value);
     write("/v1/kv/k", b"one", "name").is(201);
     for (path, value) in [("/v1/kv/k", &b"other"[..]), ("/v1/kv/other", b"one")] {
@@ -82,8 +80,7 @@ fn idempotency_key_is_refused_for_another_request() {
 #[test]
 fn full_table_of_idempotency_keys_names_time_and_option() {
     let limits = ["--idempotency-keys-max", "2", "--idempotency-key-age", "3600"];
-    let cluster = cluster(1, &limits);
-    let node = leader(&cluster);
+    let (cluster, node) = &lone_node(&limits);
     let write = |name| ask(node, "PUT", "/v1/kv/k", &[(NAME, name)], b"v");
     write("first").is(201);
     write("second").is(200);
@@ -92,8 +89,7 @@ fn full_table_of_idempotency_keys_names_time_and_option() {
     assert!((2..=3600).contains(&retry_after), "{refused:?}");
     let error = refused.fails(503, "idempotency-full");
     let message = error["message"].as_str().unwrap();
-    assert!(message.contains(&format!("{retry_after} s")), "{message}");
-    assert!(message.contains("--idempotency-keys-max"), "{message}");
+    assert_contains(&message, &[&format!("{retry_after} s"), "--idempotency-keys-max"]);
     // Duplicates of earlier writes still succeed, and so do writes without an `Idempotency-Key`.
     write("first").is(201);
     put(node, "/v1/kv/k", b"v").is(200);
@@ -107,8 +103,7 @@ fn full_table_of_idempotency_keys_names_time_and_option() {
 #[test]
 fn idempotency_key_is_forgotten_after_its_age() {
     let limits = ["--idempotency-keys-max", "1", "--idempotency-key-age", "0.1"];
-    let cluster = cluster(1, &limits);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&limits);
     for name in ["first", "second", "first"] {
         wait_until("there is room", || {
             let response =

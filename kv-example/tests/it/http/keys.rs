@@ -3,12 +3,11 @@
 use serde_json::json;
 use test_support::http::{ask, get, put};
 
-use super::{cluster, leader};
+use super::lone_node;
 
 #[test]
 fn key_has_its_version_as_etag() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     get(node, "/v1/kv/k").fails(404, "no-key");
     let created = put(node, "/v1/kv/k", b"one").is(201);
     assert_eq!((created.header("etag"), created.text()), ("\"1\"", "{\"version\":1}\n"));
@@ -30,8 +29,7 @@ fn key_has_its_version_as_etag() {
 
 #[test]
 fn write_with_wrong_version_reports_current_version() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let write = |method, name, value| ask(node, method, "/v1/kv/k", &[(name, value)], b"v");
     let error = write("PUT", "if-match", "\"1\"").fails(412, "version-mismatch");
     assert_eq!(error["current_version"], 0);
@@ -55,8 +53,7 @@ fn write_with_wrong_version_reports_current_version() {
 
 #[test]
 fn recreated_key_has_new_etags() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let ask = |method, name, tag: &str| ask(node, method, "/v1/kv/k", &[(name, tag)], b"v");
     let mine = put(node, "/v1/kv/k", b"v").is(201).header("etag").to_owned();
     ask("DELETE", "if-match", &mine).is(204);
@@ -83,8 +80,7 @@ fn recreated_key_has_new_etags() {
 
 #[test]
 fn http_and_command_line_agree_on_special_keys() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (cluster, node) = &lone_node(&[]);
     for (path, key) in [("a%2Fb", "a/b"), ("a+b%20c", "a+b c"), ("%C3%A4%25", "ä%"), ("%0A", "\n")]
     {
         put(node, &format!("/v1/kv/{path}"), key.as_bytes()).is(201);
@@ -97,8 +93,7 @@ fn http_and_command_line_agree_on_special_keys() {
 
 #[test]
 fn page_lists_keys_with_prefix_in_order() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     for key in ["b", "a2", "a1", "a3"] {
         put(node, &format!("/v1/kv/{key}"), key.as_bytes()).is(201);
     }

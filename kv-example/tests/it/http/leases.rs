@@ -6,12 +6,11 @@ use serde_json::json;
 use test_support::http::{ask, get};
 use test_support::wait_until;
 
-use super::{cluster, leader};
+use super::lone_node;
 
 #[test]
 fn lease_is_granted_renewed_and_revoked_with_its_keys() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let granted = ask(node, "POST", "/v1/leases", &[], br#"{"ttl_seconds": 600}"#).is(201);
     let id = granted.json()["id"].as_u64().unwrap();
     let lease = format!("/v1/leases/{id}");
@@ -36,8 +35,7 @@ fn lease_is_granted_renewed_and_revoked_with_its_keys() {
 
 #[test]
 fn long_lease_counts_down_between_entries() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let before_grant = Instant::now();
     let granted = ask(node, "POST", "/v1/leases", &[], br#"{"ttl_seconds": 3600}"#).is(201).json();
     let after_grant = Instant::now();
@@ -50,8 +48,7 @@ fn long_lease_counts_down_between_entries() {
 
 #[test]
 fn lease_ends_without_renewal() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let granted = ask(node, "POST", "/v1/leases", &[], br#"{"ttl_seconds": 0.2}"#).is(201).json();
     let path = format!("/v1/kv/k?lease={}", granted["id"]);
     ask(node, "PUT", &path, &[], b"v");
@@ -60,8 +57,7 @@ fn lease_ends_without_renewal() {
 
 #[test]
 fn lease_with_invalid_ttl_is_refused() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     for senseless in [
         "",
         "{}",

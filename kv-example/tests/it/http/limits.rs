@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use test_support::http::{ask, connect, get, put, read, read_head};
+use test_support::http::{ask, connect, get, open_stream, put, read};
 use test_support::{TIME_LIMIT, eventually, wait_until};
 
-use super::{cluster, leader};
+use super::{cluster, leader, lone_node};
 use crate::process::Cluster;
 
 /// The maximum memory of a node with ten thousand idle connections, in KiB.
@@ -32,10 +32,20 @@ fn is_silent(stream: &TcpStream) -> bool {
     stream.peek(&mut [0]).is_err_and(|error| waits.contains(&error.kind()))
 }
 
+/// Returns a field of the node's status in `/proc`. Without `/proc`, reports a skip and returns `None`.
+fn memory_kib(cluster: &mut Cluster, field: &str) -> Option<u64> {
+    let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", cluster.node(1).id()))
+    else {
+        test_support::skip("the check of the memory needs /proc");
+        return None;
+    };
+    let value = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+    Some(value.trim().trim_end_matches(" kB").parse().unwrap())
+}
+
 #[test]
 fn incomplete_requests_time_out_and_others_are_served() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let begun = Instant::now();
     let [mut silent, mut head, mut body, mut slow] = std::array::from_fn(|_| connect(node));
     slow.write_all(b"PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 10000\r\n\r\n").unwrap();
@@ -97,13 +107,8 @@ fn flood(mut cluster: Cluster, count: usize, open_max: u64) {
     first.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     until_closed(&mut first);
 
-    let process = cluster.node(1).id();
-    if let Ok(status) = std::fs::read_to_string(format!("/proc/{process}/status")) {
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        let kib: u64 = resident.trim().trim_end_matches(" kB").parse().unwrap();
+    if let Some(kib) = memory_kib(&mut cluster, "VmRSS:") {
         assert!(kib < RESIDENT_KIB_MAX, "{kib} KiB");
-    } else {
-        test_support::skip("the check of the memory needs /proc");
     }
     cluster.run(&["get", "k"]).ok();
 }
@@ -112,8 +117,7 @@ fn flood(mut cluster: Cluster, count: usize, open_max: u64) {
 /// only if the node reserves no memory for a declared length.
 #[test]
 fn declared_body_lengths_reserve_no_memory() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let waiting: Vec<_> = (0..200)
         .map(|number| {
             let mut stream = connect(node);
@@ -140,8 +144,7 @@ fn declared_body_lengths_reserve_no_memory() {
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn watchers_that_do_not_read_hold_little_memory() {
-    let mut cluster = cluster(1, &[]);
-    let node = leader(&cluster).to_owned();
+    let (mut cluster, node) = lone_node(&[]);
     for _ in 0..8 {
         put(&node, "/v1/kv/zeros", &vec![0; 1024 * 1024]);
     }
@@ -166,21 +169,15 @@ fn watchers_that_do_not_read_hold_little_memory() {
     });
     put(&node, "/v1/kv/k", &vec![b'x'; 1024 * 1024]).is(201);
     get(&node, "/metrics").is(200);
-    let process = cluster.node(1).id();
-    if let Ok(status) = std::fs::read_to_string(format!("/proc/{process}/status")) {
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        let kib: u64 = peak.trim().trim_end_matches(" kB").parse().unwrap();
+    if let Some(kib) = memory_kib(&mut cluster, "VmHWM:") {
         println!("{kib} KiB at most");
         assert!(kib < 2 * RESIDENT_KIB_MAX, "{kib} KiB");
-    } else {
-        test_support::skip("the check of the memory needs /proc");
     }
 }
 
 #[test]
 fn largest_requests_within_default_limits_succeed() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let key = "k".repeat(4096);
     let value = vec![b'v'; 1024 * 1024];
     let name = "n".repeat(255);
@@ -200,8 +197,7 @@ fn largest_requests_within_default_limits_succeed() {
 #[test]
 fn largest_requests_within_highest_limits_succeed() {
     let limits = ["--key-bytes-max", "50000", "--value-bytes-max", "8388608"];
-    let cluster = cluster(1, &limits);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&limits);
     let writes = (0..128).map(|number| {
         let value = if number == 0 { "v".repeat(8 * 1024 * 1024) } else { String::new() };
         json!({ "put": { "key": format!("{number:050000}"), "value": value } })
@@ -212,17 +208,8 @@ fn largest_requests_within_highest_limits_succeed() {
 
 #[test]
 fn connection_above_limit_gets_503() {
-    let cluster = cluster(1, &["--http-connections-max", "2"]);
-    let node = leader(&cluster);
-    let watches: Vec<_> = (0..2)
-        .map(|_| {
-            let mut stream = connect(node);
-            stream.write_all(b"GET /v1/watch?from=1 HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-            let mut stream = std::io::BufReader::new(stream);
-            read_head(&mut stream).is(200);
-            stream
-        })
-        .collect();
+    let (_cluster, node) = &lone_node(&["--http-connections-max", "2"]);
+    let watches = [(); 2].map(|()| open_stream(node, "/v1/watch?from=1"));
     let mut refused = connect(node);
     let answer = String::from_utf8(until_closed(&mut refused)).unwrap();
     assert!(answer.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{answer}");

@@ -1,13 +1,13 @@
 //! Runs the examples of `docs/http.md` one after the other on a new node, and compares their
 //! output.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::BufRead;
 use std::process::{Command, Stdio};
 
 use test_support::eventually;
-use test_support::http::{Response, ask, connect, read_head};
+use test_support::http::{Response, ask, open_stream};
 
-use super::{cluster, leader};
+use super::lone_node;
 
 const MANUAL: &str = include_str!("../../../docs/http.md");
 
@@ -38,8 +38,7 @@ fn examples() -> Vec<Example> {
 /// Runs all examples, and compares their output with the documented one. `run` gets the address of
 /// a node and a command, and returns the output of the command.
 fn check(run: impl Fn(&str, &str) -> String) {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (cluster, node) = &lone_node(&[]);
     // A new cluster writes two entries of its own. Wait for them before the examples run, because
     // the revisions in the documented output count all entries.
     eventually("the entries of a new cluster are applied", || {
@@ -131,10 +130,7 @@ fn http_examples_match_manual_with_test_client() {
 /// Returns the text of a stream without the size lines of the chunked encoding. The text ends before the
 /// first comment, which the node sends when it has no more events.
 fn stream(address: &str, path: &str) -> String {
-    let mut stream = connect(address);
-    write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-    let mut stream = BufReader::new(stream);
-    read_head(&mut stream).is(200);
+    let stream = open_stream(address, path);
     let lines = stream.split(b'\n').map(|line| String::from_utf8(line.unwrap()).unwrap());
     let lines = lines.filter(|line| !line.ends_with('\r'));
     lines.take_while(|line| !line.starts_with(':')).map(|line| line + "\n").collect()

@@ -3,7 +3,7 @@
 use test_support::Browser;
 use test_support::http::{Response, ask, get, send};
 
-use super::{cluster, leader};
+use super::{cluster, leader, lone_node};
 
 const APP: &str = "https://app.example";
 
@@ -15,8 +15,7 @@ fn from_page(node: &str, origin: &str, method: &str, path: &str, body: &[u8]) ->
 
 #[test]
 fn pages_of_unknown_origins_are_refused() {
-    let cluster = cluster(1, &["--http-origin", APP]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&["--http-origin", APP]);
     let transaction = br#"{"writes": [{"put": {"key": "k", "value": "v"}}]}"#;
     for origin in ["http://evil.example", "null", "https://app.example:444"] {
         for (method, path) in [
@@ -35,8 +34,8 @@ fn pages_of_unknown_origins_are_refused() {
 
 #[test]
 fn page_of_known_origin_can_read_and_write() {
-    let cluster = cluster(1, &["--http-origin", "http://other.example", "--http-origin", APP]);
-    let node = leader(&cluster);
+    let (_cluster, node) =
+        &lone_node(&["--http-origin", "http://other.example", "--http-origin", APP]);
     let asks = [
         ("origin", APP),
         ("access-control-request-method", "PUT"),
@@ -54,8 +53,7 @@ fn page_of_known_origin_can_read_and_write() {
 
 #[test]
 fn page_of_the_node_needs_no_option() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     from_page(node, &format!("http://{node}"), "PUT", "/v1/kv/k", b"v").is(201);
 }
 
@@ -90,8 +88,7 @@ fn browser_must_use_a_name_of_the_node() {
 
 #[test]
 fn post_of_a_browser_needs_json_type() {
-    let cluster = cluster(1, &["--http-origin", APP]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&["--http-origin", APP]);
     let grant = |headers: &[_]| ask(node, "POST", "/v1/leases", headers, br#"{"ttl_seconds": 9}"#);
     for sign in [("origin", APP), ("sec-fetch-site", "cross-site")] {
         grant(&[sign]).fails(415, "bad-content-type");
@@ -111,8 +108,7 @@ fn page_under_a_foreign_name_cannot_use_the_node() {
     else {
         return;
     };
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     browser.open(&format!("http://{}/healthz", node.replace("127.0.0.1", "evil.test")));
     browser.shows("body", "healthy");
     browser.evaluate(&format!(
@@ -146,8 +142,7 @@ fn router_and_shortcuts_give_the_same_responses() {
         ("PUT", "/v1/kv/a", &[("origin", "http://other.example")], b"5"),
     ];
     let responses = |options| {
-        let cluster = cluster(1, options);
-        let node = leader(&cluster);
+        let (_cluster, node) = &lone_node(options);
         // Revisions and addresses differ between two clusters.
         let without_digits = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
         requests.map(|(method, path, headers, body)| {

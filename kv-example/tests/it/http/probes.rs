@@ -6,12 +6,11 @@ use std::time::Instant;
 use test_support::http::{get, put};
 use test_support::{eventually, wait_until};
 
-use super::{cluster, leader};
+use super::{cluster, leader, lone_node};
 
 #[test]
 fn http_status_equals_command_line_status() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (cluster, node) = &lone_node(&[]);
     put(node, "/v1/kv/k", b"v").is(201);
     // The node may answer a write before it updates its status.
     let said = eventually("both statuses are equal", || {
@@ -37,8 +36,7 @@ fn removed_node_shows_its_removal() {
 
 #[test]
 fn metrics_have_prometheus_text_format() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let begun = Instant::now();
     put(node, "/v1/kv/k", b"v").is(201);
     for path in ["/v1/kv/k", "/v1/kv/other", "/nowhere/\"x", "/elsewhere"] {
@@ -83,8 +81,7 @@ fn metrics_have_prometheus_text_format() {
 
 #[test]
 fn metrics_count_requests_of_both_protocols() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (cluster, node) = &lone_node(&[]);
     put(node, "/v1/kv/k", b"v").is(201);
     get(node, "/v1/kv/k").is(200);
     cluster.run(&["put", "other", "v"]).ok();
@@ -110,8 +107,7 @@ fn metrics_count_requests_of_both_protocols() {
 
 #[test]
 fn metrics_show_age_of_newest_snapshot() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (cluster, node) = &lone_node(&[]);
     let has_age = || {
         let metrics = get(node, "/metrics").is(200);
         metrics.text().lines().any(|line| line.starts_with("raft_snapshot_age_seconds "))

@@ -10,7 +10,7 @@ use test_support::Browser;
 use test_support::http::{ask, connect, get, put, read_head};
 use test_support::proxy::{Configuration, Proxy};
 
-use super::{cluster, leader};
+use super::{cluster, leader, lone_node};
 
 fn nginx_of_manual(node: &str) -> Option<Proxy> {
     Configuration::with_prefixes("127.0.0.1:8101", node).start()
@@ -32,8 +32,7 @@ fn read_until(stream: &mut BufReader<TcpStream>, text: &str) {
 
 #[test]
 fn streams_and_location_work_behind_nginx() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let by_default = Configuration::with_defaults("/kv/", &format!("http://{node}/")).start();
     for nginx in by_default.into_iter().chain(nginx_of_manual(node)) {
         let proxy = &nginx.address;
@@ -53,8 +52,7 @@ fn streams_and_location_work_behind_nginx() {
 
 #[test]
 fn nginx_of_manual_passes_all_keys_and_largest_requests() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let Some(nginx) = nginx_of_manual(node) else { return };
     let proxy = &nginx.address;
     for key in ["a%2Fb", "a%2F%2Fb", "a%2F..%2Fb", "100%25", "a%20b%3F%23", &"%C3%A4".repeat(2048)]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use test_support::http::{Response, ask, get, put};
 
-use super::{cluster, leader};
+use super::lone_node;
 
 fn transact(node: &str, transaction: &Value) -> Response {
     ask(node, "POST", "/v1/transactions", &[], transaction.to_string().as_bytes())
@@ -11,8 +11,7 @@ fn transact(node: &str, transaction: &Value) -> Response {
 
 #[test]
 fn transaction_makes_all_writes_or_none() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     put(node, "/v1/kv/a", b"1").is(201);
     let transaction = json!({
         "conditions": [{ "key": "a", "version": 1 }, { "key": "b", "version": 0 }],
@@ -35,8 +34,7 @@ fn transaction_makes_all_writes_or_none() {
 
 #[test]
 fn invalid_transaction_is_refused() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let put = |value: Value| json!({ "writes": [{ "put": value }] });
     for senseless in [
         json!([]),
@@ -60,8 +58,7 @@ fn invalid_transaction_is_refused() {
 
 #[test]
 fn refusal_of_transaction_names_the_true_cause() {
-    let cluster = cluster(1, &["--value-bytes-max", "10", "--key-bytes-max", "20"]);
-    let node = leader(&cluster);
+    let (cluster, node) = &lone_node(&["--value-bytes-max", "10", "--key-bytes-max", "20"]);
     let put = |key| json!({ "put": { "key": key, "value": "123456" } });
     let sum = "the values of the transaction have 12 bytes together, the limit is 10";
     let refused = transact(node, &json!({ "writes": [put("a"), put("b")] }));

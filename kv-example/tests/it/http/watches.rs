@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use test_support::eventually;
 use test_support::http::{Response, ask, connect, get, put, read_head};
 
-use super::{cluster, leader};
+use super::{cluster, leader, lone_node};
 
 /// An open watch, with the head of its response.
 pub(super) struct Watch {
@@ -71,8 +71,7 @@ impl Watch {
 
 #[test]
 fn watch_reports_changes_of_keys_with_prefix() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     put(node, "/v1/kv/a1", b"before").is(201);
     let mut watch = Watch::open(node, "prefix=a", None);
     assert_eq!((watch.head.status, watch.head.header("content-type")), (200, "text/event-stream"));
@@ -200,8 +199,7 @@ fn watch_ends_when_node_loses_majority() {
 
 #[test]
 fn idle_watch_sends_comments_with_position() {
-    let cluster = cluster(1, &[]);
-    let node = leader(&cluster);
+    let (_cluster, node) = &lone_node(&[]);
     let mut watch = Watch::open(node, "prefix=a", None);
     put(node, "/v1/kv/b", b"v").is(201);
     let revision = get(node, "/v1/kv/b").header("kv-modified-revision").parse::<u64>().unwrap();

@@ -376,18 +376,14 @@ fn kv_single_server_random_clients() {
 #[test]
 #[should_panic(expected = "no order of the operations explains")]
 fn checker_finds_network_that_swaps_answers() {
-    play_seed(
-        0,
-        5,
-        |_| (),
-        |harness| async move {
-            harness.cluster.network().lie(Some(Lie::AnswersOfAnotherCall));
-            // With a single key, `run` would find the fault itself: it compares the number of puts
-            // with the final version of the key. With random keys, only the checker can find the
-            // fault.
-            scenario(5, 5).unreliable().random_keys().run(harness).await;
-        },
-    );
+    let run = |harness: Harness| async move {
+        harness.cluster.network().lie(Some(Lie::AnswersOfAnotherCall));
+        // With a single key, `run` would find the fault itself: it compares the number of puts
+        // with the final version of the key. With random keys, only the checker can find the
+        // fault.
+        scenario(5, 5).unreliable().random_keys().run(harness).await;
+    };
+    play_seed(0, 5, |_| (), run);
 }
 
 #[test]

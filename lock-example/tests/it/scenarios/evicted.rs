@@ -54,9 +54,7 @@ fn evicted_holder_notices_loss_and_lock_passes_on() {
         for way in WAYS {
             let lock = format!("{way:?}");
             let guard = first.fenced().acquire(&lock, TTL, TIME_LIMIT).await.unwrap();
-            let locks = second.fenced();
-            let name = lock.clone();
-            let mut next = second.spawn(async move { locks.acquire(&name, TTL, TIME_LIMIT).await });
+            let mut next = second.spawn_acquire(&lock, TTL, TIME_LIMIT);
             evict(&operator, &lock, 0, way).await;
             harness.sleep(TTL / 3 + 100 * MS).await;
             assert!(!guard.is_held(), "{way:?}");
@@ -76,9 +74,7 @@ fn evicted_waiter_queues_again() {
         for way in WAYS {
             let lock = format!("{way:?}");
             let guard = first.fenced().acquire(&lock, TTL, TIME_LIMIT).await.unwrap();
-            let locks = second.fenced();
-            let name = lock.clone();
-            let mut next = second.spawn(async move { locks.acquire(&name, TTL, TIME_LIMIT).await });
+            let mut next = second.spawn_acquire(&lock, TTL, TIME_LIMIT);
             evict(&operator, &lock, 1, way).await;
             harness.sleep(TTL / 3 + 100 * MS).await;
             assert_eq!(operator.fenced().in_line(&lock).await.unwrap(), 2, "{way:?}");

@@ -10,8 +10,11 @@ use lock_example::fenced::AcquireError;
 use raft_sim::NodeSetup;
 use raft_sim::event::{Crash, Site};
 use raft_sim::network::Conditions;
+use test_support::assert_matches;
 
-use super::harness::{Harness, MS, SECOND, TIME_LIMIT, assert_growing, play, play_with};
+use super::harness::{
+    Harness, MS, SECOND, TIME_LIMIT, TestClient, assert_growing, play, play_with,
+};
 
 const TTL: Duration = SECOND.saturating_mul(2);
 
@@ -147,13 +150,8 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
         // renewal.
         let ttl = 600 * SECOND;
         let first = clients[0].fenced().acquire("l", ttl, TIME_LIMIT).await.unwrap();
-        let waiting: Vec<_> = clients[1..]
-            .iter()
-            .map(|client| {
-                let locks = client.fenced();
-                client.spawn(async move { locks.acquire("l", ttl, 3600 * SECOND).await.unwrap() })
-            })
-            .collect();
+        let wait = |client: &TestClient| client.spawn_acquire("l", ttl, 3600 * SECOND);
+        let waiting: Vec<_> = clients[1..].iter().map(wait).collect();
         clients[0].wait_for_queue("l", 10).await;
         harness.sleep(SECOND).await;
         let requests = || harness.cluster.network().counters(node).requests;
@@ -172,8 +170,9 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
         let woken = requests() - before;
         assert!(woken <= 3 + 4, "{woken} requests for one release");
         assert_eq!(clients[0].fenced().in_line("l").await.unwrap(), 9);
-        let is_done = waiting.into_iter().filter_map(|mut turn| turn.try_recv().unwrap()).count();
-        assert_eq!(is_done, 1);
+        let ended = waiting.into_iter().filter_map(|mut turn| turn.try_recv().unwrap());
+        let guards: Vec<_> = ended.map(Result::unwrap).collect();
+        assert_eq!(guards.len(), 1);
     });
 }
 
@@ -181,9 +180,7 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
 fn lock_of_killed_holder_passes_on_after_lease_time() {
     play(3, |harness| async move {
         let [first, second] = [1, 2].map(|number| harness.client(number));
-        let locks = first.fenced();
-        let guard = first.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
-        let guard = guard.await.unwrap();
+        let guard = first.spawn_acquire("l", TTL, TIME_LIMIT).await.unwrap().unwrap();
         let begun = harness.cluster.now();
         first.kill();
         let seconds = second.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
@@ -197,10 +194,8 @@ fn lock_of_killed_holder_passes_on_after_lease_time() {
 fn paused_holder_loses_lock_and_fence_refuses_it() {
     play(3, |harness| async move {
         let [first, second] = [1, 2].map(|number| harness.client(number));
-        let locks = first.fenced();
         let mut fence = Fence::default();
-        let guard = first.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
-        let guard = guard.await.unwrap();
+        let guard = first.spawn_acquire("l", TTL, TIME_LIMIT).await.unwrap().unwrap();
         fence.admit(guard.token()).unwrap();
         first.pause();
         let seconds = second.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
@@ -224,16 +219,14 @@ fn isolated_holder_notices_loss_before_next_holder() {
     play(3, |harness| async move {
         let [first, second] = [1, 2].map(|number| harness.client(number));
         let guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
-        let locks = second.fenced();
-        let mut seconds =
-            second.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
+        let mut seconds = second.spawn_acquire("l", TTL, TIME_LIMIT);
         harness.sleep(3 * TTL).await;
         assert!(guard.is_held(), "the lease was lost too early");
         harness.cluster.network().isolate(Site::Client(1));
         guard.lost().await;
         assert!(!guard.is_held());
         assert!(seconds.try_recv().unwrap().is_none(), "two clients hold the lock");
-        let seconds = seconds.await.unwrap();
+        let seconds = seconds.await.unwrap().unwrap();
         assert!(seconds.token() > guard.token());
     });
 }
@@ -290,21 +283,17 @@ fn client_that_gives_up_leaves_queue() {
     play(3, |harness| async move {
         let [first, second, third] = [1, 2, 3].map(|number| harness.client(number));
         let guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
-        let locks = second.fenced();
-        let gives_up = second.spawn(async move { locks.acquire("l", 600 * SECOND, SECOND).await });
+        let gives_up = second.spawn_acquire("l", 600 * SECOND, SECOND);
         first.wait_for_queue("l", 2).await;
-        let locks = third.fenced();
-        let mut waits =
-            third.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
-        let refused = gives_up.await.unwrap();
-        assert!(matches!(refused, Err(AcquireError::TimedOut)), "{refused:?}");
+        let mut waits = third.spawn_acquire("l", TTL, TIME_LIMIT);
+        assert_matches!(gives_up.await.unwrap(), Err(AcquireError::TimedOut));
         harness.sleep(SECOND).await;
         // The third client was woken when the second one left the queue, but the first client still
         // holds the lock.
         assert!(waits.try_recv().unwrap().is_none());
         assert_eq!(first.fenced().in_line("l").await.unwrap(), 2);
         guard.release().await.unwrap();
-        waits.await.unwrap();
+        waits.await.unwrap().unwrap();
     });
 }
 
@@ -317,13 +306,11 @@ fn fenced_acquire_reports_no_answer_when_isolated() {
         play(3, |harness| async move {
             let [first, second] = [1, 2].map(|number| harness.client(number));
             let _guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
-            let locks = second.fenced();
-            let waiting = second.spawn(async move { locks.acquire("l", ttl, 10 * SECOND).await });
+            let waiting = second.spawn_acquire("l", ttl, 10 * SECOND);
             first.wait_for_queue("l", 2).await;
             harness.sleep(SECOND).await;
             harness.cluster.network().isolate(Site::Client(2));
-            let refused = waiting.await.unwrap();
-            assert!(matches!(refused, Err(AcquireError::NoAnswer)), "{refused:?}");
+            assert_matches!(waiting.await.unwrap(), Err(AcquireError::NoAnswer));
         });
     }
 }
@@ -368,11 +355,11 @@ fn acquire_refuses_invalid_name_and_ttl() {
     play(1, |harness| async move {
         let locks = harness.client(1).fenced();
         let refused = locks.acquire("", TTL, TIME_LIMIT).await;
-        assert!(matches!(refused, Err(AcquireError::Name { bytes: 0 })), "{refused:?}");
+        assert_matches!(refused, Err(AcquireError::Name { bytes: 0 }));
         let refused = locks.acquire("l", Duration::ZERO, TIME_LIMIT).await;
-        assert!(matches!(refused, Err(AcquireError::Ttl { .. })), "{refused:?}");
+        assert_matches!(refused, Err(AcquireError::Ttl { .. }));
         let refused = locks.acquire("l", Duration::MAX, TIME_LIMIT).await;
-        assert!(matches!(refused, Err(AcquireError::Ttl { .. })), "{refused:?}");
+        assert_matches!(refused, Err(AcquireError::Ttl { .. }));
     });
 }
 
@@ -388,8 +375,7 @@ fn waiter_gets_the_lock_from_nodes_without_its_history() {
         let leader = cluster.wait_for_leader().await;
         let guard = harness.client(1).fenced().acquire("l", 60 * SECOND, TIME_LIMIT).await.unwrap();
         let waiter = harness.client(2);
-        let locks = waiter.fenced();
-        let waited = waiter.spawn(async move { locks.acquire("l", 60 * SECOND, TIME_LIMIT).await });
+        let waited = waiter.spawn_acquire("l", 60 * SECOND, TIME_LIMIT);
         harness.sleep(SECOND / 2).await;
         // The waiter misses the release, and then finds only nodes that have restored it from a snapshot.
         waiter.pause();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 use kv_example::clerk::{Clerk, PutError};
 use kv_example::store::{Store, Version};
-use lock_example::fenced::FencedLock;
+use lock_example::fenced::{AcquireError, FencedLock, Guard};
 use lock_example::versioned::Lock;
 use raft_rsm::{Client, ClientOptions, Runtime};
 use raft_sim::executor::ProcessId;
@@ -125,6 +125,18 @@ impl TestClient {
         task: impl Future<Output = T> + Send + 'static,
     ) -> oneshot::Receiver<T> {
         self.harness.cluster.spawn_in(self.process, task)
+    }
+
+    /// Acquires a fenced lock in the client's process.
+    pub(super) fn spawn_acquire(
+        &self,
+        lock: &str,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> oneshot::Receiver<Result<Guard, AcquireError>> {
+        let locks = self.fenced();
+        let lock = lock.to_owned();
+        self.spawn(async move { locks.acquire(&lock, ttl, timeout).await })
     }
 
     /// Waits until `count` clients are in the queue of a fenced lock.

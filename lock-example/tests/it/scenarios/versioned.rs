@@ -6,12 +6,13 @@ use futures::future::{Either, join_all, select};
 use lock_example::versioned::AcquireError;
 use raft_sim::event::Site;
 use raft_sim::network::Conditions;
+use test_support::assert_matches;
 
 use super::harness::{Harness, MS, SECOND, TIME_LIMIT, play};
 
 #[track_caller]
 fn assert_taken(acquired: Result<(), AcquireError>) {
-    assert!(matches!(acquired, Err(AcquireError::Taken)), "{acquired:?}");
+    assert_matches!(acquired, Err(AcquireError::Taken));
 }
 
 /// Clients take the lock in turn for two seconds, and check that they never hold it at the same
@@ -140,8 +141,7 @@ fn unanswered_release_then_acquire_takes_free_lock() {
         lock.acquire(TIME_LIMIT).await.unwrap();
         harness.cluster.network().isolate(Site::Client(1));
         lock.release().await.unwrap_err();
-        let unknown = lock.acquire(SECOND).await;
-        assert!(matches!(unknown, Err(AcquireError::Maybe)), "{unknown:?}");
+        assert_matches!(lock.acquire(SECOND).await, Err(AcquireError::Maybe));
         harness.cluster.network().heal();
         lock.acquire(TIME_LIMIT).await.unwrap();
         assert_taken(seconds.acquire(SECOND).await);
@@ -162,8 +162,7 @@ fn versioned_acquire_reports_no_answer_when_isolated() {
         let waiting = second.spawn(async move { seconds.acquire(10 * SECOND).await });
         harness.sleep(5 * SECOND).await;
         harness.cluster.network().isolate(Site::Client(2));
-        let refused = waiting.await.unwrap();
-        assert!(matches!(refused, Err(AcquireError::NoAnswer)), "{refused:?}");
+        assert_matches!(waiting.await.unwrap(), Err(AcquireError::NoAnswer));
     });
 }
 
@@ -196,8 +195,7 @@ fn acquire_that_times_out_may_hold_lock() {
         let mut seconds = second.versioned();
         first.lossy.answers_to_lose.store(1, Ordering::SeqCst);
         let gate = first.lossy.gate.lock().await;
-        let given_up = lock.acquire(SECOND).await;
-        assert!(matches!(given_up, Err(AcquireError::Maybe)), "{given_up:?}");
+        assert_matches!(lock.acquire(SECOND).await, Err(AcquireError::Maybe));
         assert!(lock.is_unsettled());
         drop(gate);
         assert_taken(seconds.acquire(SECOND).await);

@@ -10,8 +10,7 @@ fn failed(id: AttemptId) -> Vec<Report> {
 
 #[test]
 fn failed_task_goes_to_another_worker_at_once() {
-    let mut table = Table::default();
-    let job = table.submit(spec(3, 1, 2));
+    let (mut table, job) = Table::with_job(spec(3, 1, 2));
     let bobs = table.begin(BOB, &[], 1);
     let anns = table.begin(ANN, &[], 1);
     let next = table.work(ANN, &[], failed(anns[0]), 1).begin;
@@ -24,8 +23,7 @@ fn failed_task_goes_to_another_worker_at_once() {
 
 #[test]
 fn only_worker_retries_failed_task_after_a_rest() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 1, 9));
+    let (mut table, job) = Table::with_job(spec(2, 1, 9));
     let begun = table.begin(ANN, &[], 1);
     assert_eq!(tasks(&table.work(ANN, &[], failed(begun[0]), 1).begin), [TaskId::Map(1)]);
     let second = [id(job, TaskId::Map(1), 1)];
@@ -41,8 +39,7 @@ fn only_worker_retries_failed_task_after_a_rest() {
 
 #[test]
 fn worker_retries_failed_task_when_others_are_idle() {
-    let mut table = Table::default();
-    table.submit(spec(2, 1, 9));
+    let (mut table, _) = Table::with_job(spec(2, 1, 9));
     let anns = table.begin(ANN, &[], 1);
     let bobs = table.begin(BOB, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
@@ -54,8 +51,7 @@ fn worker_retries_failed_task_when_others_are_idle() {
 
 #[test]
 fn failed_task_returns_to_its_worker_if_others_stay_busy() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 1, 9));
+    let (mut table, job) = Table::with_job(spec(2, 1, 9));
     let anns = table.begin(ANN, &[], 1);
     let bobs = table.begin(BOB, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
@@ -102,8 +98,7 @@ fn one_broken_worker_of_two_fails_no_job() {
 /// The broken workers fail each task immediately, while the third worker runs a long task.
 #[test]
 fn two_broken_workers_of_three_fail_no_job() {
-    let mut table = Table::default();
-    let job = table.submit(spec(20, 5, 4));
+    let (mut table, job) = Table::with_job(spec(20, 5, 4));
     let mut carls = table.begin(CARL, &[], 1);
     let mut broken = [(ANN, Vec::new()), (BOB, Vec::new())];
     let mut failures = 0;
@@ -134,8 +129,7 @@ fn two_broken_workers_of_three_fail_no_job() {
 #[test]
 fn job_that_always_fails_ends_soon_with_many_workers() {
     for workers in [1, 2, 5, 20] {
-        let mut table = Table::default();
-        let job = table.submit(spec(200, 1, 4));
+        let (mut table, job) = Table::with_job(spec(200, 1, 4));
         let mut given = vec![Vec::new(); workers];
         let mut calls = 0;
         while table.state(job) == JobState::Unfinished {
@@ -195,8 +189,7 @@ fn job_that_always_fails_does_not_fail_another_job() {
 
 #[test]
 fn suspect_gets_failed_tasks_when_others_are_idle() {
-    let mut table = Table::default();
-    let job = table.submit(spec(3, 1, 9));
+    let (mut table, job) = Table::with_job(spec(3, 1, 9));
     let anns = table.begin(ANN, &[], 1);
     let bobs = table.begin(BOB, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
@@ -213,8 +206,7 @@ fn suspect_gets_failed_tasks_when_others_are_idle() {
 
 #[test]
 fn suspect_is_cleared_when_it_finishes_a_task() {
-    let mut table = Table::default();
-    table.submit(spec(4, 1, 9));
+    let (mut table, _) = Table::with_job(spec(4, 1, 9));
     let anns = table.begin(ANN, &[], 2);
     let _bobs = table.begin(BOB, &[], 1);
     let carls = table.begin(CARL, &[], 1);
@@ -227,8 +219,7 @@ fn suspect_is_cleared_when_it_finishes_a_task() {
 
 #[test]
 fn repeated_failures_of_one_worker_fail_no_job() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 1, 2));
+    let (mut table, job) = Table::with_job(spec(2, 1, 2));
     let mut anns = table.begin(ANN, &[], 1);
     let bobs = table.begin(BOB, &[], 1);
     for _ in 0..5 {
@@ -251,8 +242,7 @@ fn repeated_failures_of_one_worker_fail_no_job() {
 
 #[test]
 fn worker_gets_next_job_if_first_has_no_task_for_it() {
-    let mut table = Table::default();
-    let first = table.submit(spec(1, 1, 2));
+    let (mut table, first) = Table::with_job(spec(1, 1, 2));
     let anns = table.begin(ANN, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
     let second = table.submit(spec(1, 1, 2));
@@ -280,8 +270,7 @@ fn second_attempt_avoids_worker_that_failed_the_task() {
 
 #[test]
 fn restored_table_withholds_task_from_worker_that_failed() {
-    let mut table = Table::default();
-    table.submit(spec(2, 1, 2));
+    let (mut table, _) = Table::with_job(spec(2, 1, 2));
     let (anns, _) = (table.begin(ANN, &[], 1), table.begin(BOB, &[], 1));
     table.work(ANN, &[], failed(anns[0]), 0);
     for seconds in [0, 2] {

@@ -4,8 +4,7 @@ use super::*;
 
 /// Both map tasks are finished. Ann runs the first reduce task, and Bob runs the second one.
 fn reducing() -> (Table, JobId, Vec<AttemptId>, Vec<AttemptId>) {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 3, 2));
+    let (mut table, job) = Table::with_job(spec(2, 3, 2));
     let maps = table.begin(ANN, &[], 2);
     table.finish(ANN, &maps);
     let first = table.begin(ANN, &[], 1);
@@ -56,8 +55,7 @@ fn cannot_read(table: &Table, given: &[AttemptId]) -> Vec<Report> {
 
 #[test]
 fn one_worker_that_cannot_read_repeats_no_map_task() {
-    let mut table = Table::default();
-    let job = table.submit(spec(2, 40, 2));
+    let (mut table, job) = Table::with_job(spec(2, 40, 2));
     let maps = table.begin(ANN, &[], 2);
     table.finish(ANN, &maps);
     let mut anns = table.begin(ANN, &[], 1);

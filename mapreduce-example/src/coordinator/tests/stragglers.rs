@@ -5,8 +5,7 @@ use super::*;
 /// Sets up a job in which three of four map tasks have finished after a second each. The worker Ann still
 /// runs the last one.
 pub(super) fn straggling() -> (Table, Vec<AttemptId>) {
-    let mut table = Table::default();
-    table.submit(spec(4, 1, 2));
+    let (mut table, _) = Table::with_job(spec(4, 1, 2));
     let maps = table.begin(ANN, &[], 4);
     table.wait(SECOND);
     let reports = maps[..3].iter().map(|id| Report::Finished(*id, Counts::default())).collect();
@@ -33,8 +32,7 @@ fn straggler_gets_second_attempt_at_another_worker() {
 
 #[test]
 fn no_straggler_before_half_of_the_tasks_are_finished() {
-    let mut table = Table::default();
-    table.submit(spec(4, 1, 1));
+    let (mut table, _) = Table::with_job(spec(4, 1, 1));
     let maps = table.begin(ANN, &[], 4);
     table.wait(SECOND);
     table.work(ANN, &maps[1..], vec![Report::Finished(maps[0], Counts::default())], 0);
@@ -56,8 +54,7 @@ fn keep(table: &mut Table, worker: WorkerId, running: &[AttemptId], seconds: u32
 
 #[test]
 fn attempt_gets_second_one_after_a_minute() {
-    let mut table = Table::default();
-    table.submit(spec(1, 2, 2));
+    let (mut table, _) = Table::with_job(spec(1, 2, 2));
     for phase in 0..3 {
         let begun = table.begin(ANN, &[], 2);
         keep(&mut table, ANN, &begun, 59);
@@ -74,8 +71,7 @@ fn attempt_gets_second_one_after_a_minute() {
 
 #[test]
 fn no_second_attempt_while_tasks_are_pending() {
-    let mut table = Table::default();
-    table.submit(spec(2, 1, 2));
+    let (mut table, _) = Table::with_job(spec(2, 1, 2));
     let first = table.begin(ANN, &[], 1);
     keep(&mut table, ANN, &first, 100);
     assert_eq!(tasks(&table.begin(BOB, &[], 1)), [TaskId::Map(1)]);

@@ -4,13 +4,12 @@
 use std::fs;
 use std::path::PathBuf;
 
-use mapreduce_example::data::Stores;
 use mapreduce_example::execute::Limits;
 use mapreduce_example::task::TaskError;
 use tempfile::{TempDir, tempdir};
 use test_support::short_or_long;
 
-use super::harness::{Harness, JobRequest, TINY, histories, sorted};
+use super::harness::{Harness, TINY, sorted};
 
 /// A job whose three map tasks are done.
 struct Mapped {
@@ -20,18 +19,9 @@ struct Mapped {
 
 fn mapped(limits: Limits) -> Mapped {
     let dir = tempdir().unwrap();
-    let input = dir.path().join("input");
-    fs::write(&input, histories(9000)).unwrap();
-    let output = dir.path().join("out");
-    let asked = JobRequest {
-        job: "word-count",
-        arguments: &[],
-        input: input.to_str().unwrap(),
-        output: output.to_str().unwrap(),
-        reducers: 2,
-        split_bytes_max: 3000,
-    };
-    let harness = Harness::new(&Stores::new(), &asked, limits);
+    let text_bytes = 9000;
+    let split_bytes = 3000;
+    let harness = Harness::word_count(dir.path(), text_bytes, split_bytes, None, limits);
     assert_eq!(harness.maps(), 3);
     for number in 0..3 {
         harness.map(number, 1).unwrap();

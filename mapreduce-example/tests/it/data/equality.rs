@@ -165,22 +165,12 @@ fn results_equal_sequential_run_on_random_text() {
 #[test]
 fn large_map_output_is_spilled_and_merged_in_passes() {
     let dir = tempdir().unwrap();
-    let input = dir.path().join("input");
-    std::fs::write(&input, histories(short_or_long(15_000, 60_000))).unwrap();
-    let output = dir.path().join("out");
-    let asked = JobRequest {
-        job: "word-count",
-        arguments: &[],
-        input: input.to_str().unwrap(),
-        output: output.to_str().unwrap(),
-        reducers: 2,
-        split_bytes_max: short_or_long(7500, 30_000),
-    };
-    let harness = Harness::new(&Stores::new(), &asked, TINY);
+    let (text_bytes, split_bytes) = short_or_long((15_000, 7500), (60_000, 30_000));
+    let harness = Harness::word_count(dir.path(), text_bytes, split_bytes, None, TINY);
     for number in 0..harness.maps() {
         harness.map(number, 1).unwrap();
     }
-    let between = output.join("_mapreduce/00000000000000000000000000000007");
+    let between = dir.path().join("out/_mapreduce/00000000000000000000000000000007");
     let names = || {
         let names = std::fs::read_dir(&between).unwrap();
         names.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<Vec<_>>()

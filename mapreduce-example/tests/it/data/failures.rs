@@ -12,7 +12,7 @@ use mapreduce_example::job::{Emitter, Job, Kind, Piece, Registry};
 use mapreduce_example::task::{Stop, TaskError, TaskId};
 use tempfile::tempdir;
 
-use super::harness::{Harness, JobRequest, TINY, histories};
+use super::harness::{Harness, JobRequest, TINY, assert_failed, histories};
 
 /// A job that fails on certain inputs, such as the text `panic`. The text selects the kind of
 /// failure.
@@ -70,17 +70,6 @@ fn clumsy(dir: &Path, line: &str) -> Harness {
         ..JobRequest::new("clumsy", input.to_str().unwrap())
     };
     Harness::with_registry(registry, &Stores::new(), &asked, Limits::default())
-}
-
-fn assert_failed<T: std::fmt::Debug>(outcome: Result<T, TaskError>, words: &[&str]) {
-    match outcome {
-        Err(TaskError::Failed(text)) => {
-            for word in words {
-                assert!(text.contains(word), "{word:?} is missing: {text}");
-            }
-        }
-        other => panic!("the task did not fail: {other:?}"),
-    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Runs the tasks of a job one by one, in the order that a test chooses. No coordinator is needed.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use futures::executor::block_on;
@@ -61,6 +62,27 @@ impl<'a> JobRequest<'a> {
 impl Harness {
     pub(crate) fn new(stores: &Stores, asked: &JobRequest<'_>, limits: Limits) -> Harness {
         Harness::with_registry(Registry::shipped(), stores, asked, limits)
+    }
+
+    /// Counts the words of the first `text_bytes` of the histories, with two reduce tasks. The input is the file
+    /// `input` in `dir`. Without `output`, the results go to the folder `out` beside it.
+    pub(crate) fn word_count(
+        dir: &Path,
+        text_bytes: usize,
+        split_bytes_max: u64,
+        output: Option<&str>,
+        limits: Limits,
+    ) -> Harness {
+        let [input, local] = ["input", "out"].map(|name| dir.join(name).display().to_string());
+        std::fs::write(&input, histories(text_bytes)).unwrap();
+        let output = output.unwrap_or(&local);
+        let asked = JobRequest {
+            output,
+            reducers: 2,
+            split_bytes_max,
+            ..JobRequest::new("word-count", &input)
+        };
+        Harness::new(&Stores::new(), &asked, limits)
     }
 
     pub(crate) fn with_registry(
@@ -171,6 +193,17 @@ impl Harness {
 pub(crate) fn arguments(arguments: &[(&str, &str)]) -> Arguments {
     let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
     arguments.iter().map(owned).collect()
+}
+
+/// Asserts that a task has failed with a message that contains all `words`.
+#[track_caller]
+pub(crate) fn assert_failed<T: std::fmt::Debug>(outcome: Result<T, TaskError>, words: &[&str]) {
+    let Err(TaskError::Failed(text)) = outcome else {
+        panic!("the task did not fail: {outcome:?}")
+    };
+    for word in words {
+        assert!(text.contains(word), "{word:?} is missing: {text}");
+    }
 }
 
 /// Sorts the lines of a text by their bytes.

@@ -10,24 +10,16 @@ use mapreduce_example::execute::Limits;
 use mapreduce_example::task::{JobId, Stop, TaskError, TaskId};
 use tempfile::{TempDir, tempdir};
 
-use super::harness::{Harness, JobRequest, histories, sorted};
+use super::harness::{Harness, assert_failed, sorted};
 
 /// Creates a job whose two reduce tasks are done. The second one succeeded in its second attempt,
 /// so the publication needs the attempts `[1, 2]`.
 fn reduced(output: Option<&str>) -> (TempDir, Harness) {
     let dir = tempdir().unwrap();
-    let input = dir.path().join("input");
-    fs::write(&input, histories(5000)).unwrap();
-    let local = dir.path().join("out").display().to_string();
-    let asked = JobRequest {
-        job: "word-count",
-        arguments: &[],
-        input: input.to_str().unwrap(),
-        output: output.unwrap_or(&local),
-        reducers: 2,
-        split_bytes_max: 10_000,
-    };
-    let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+    let text_bytes = 5000;
+    let split_bytes = 10_000;
+    let harness =
+        Harness::word_count(dir.path(), text_bytes, split_bytes, output, Limits::default());
     harness.map(0, 1).unwrap();
     harness.reduce(0, 1, &[1]).unwrap();
     harness.reduce(1, 2, &[1]).unwrap();
@@ -98,18 +90,13 @@ fn concurrent_publications_succeed() {
 fn publication_fails_for_missing_or_existing_file() {
     let (dir, harness) = reduced(None);
     let output = dir.path().join("out");
-    let failed = |harness: &Harness| match harness.publish(&[1, 2]) {
-        Err(TaskError::Failed(text)) => text,
-        other => panic!("the task did not fail: {other:?}"),
-    };
     fs::write(output.join("part-00001"), "somebody else's").unwrap();
-    assert!(failed(&harness).contains("part-00001: it is there already"), "{}", failed(&harness));
+    assert_failed(harness.publish(&[1, 2]), &["part-00001: it is there already"]);
     fs::remove_file(output.join("part-00001")).unwrap();
     fs::remove_file(output.join("_mapreduce/00000000000000000000000000000007/reduce-00001-2"))
         .unwrap();
-    let text = failed(&harness);
-    assert!(text.contains("job 7, publication, attempt 1 (word-count)"), "{text}");
-    assert!(text.contains("reduce-00001-2: there is no such file"), "{text}");
+    let task = "job 7, publication, attempt 1 (word-count)";
+    assert_failed(harness.publish(&[1, 2]), &[task, "reduce-00001-2: there is no such file"]);
     assert!(!output.join("_SUCCESS").exists());
 }
 
@@ -169,10 +156,8 @@ fn publication_fails_when_folder_changes_owner() {
         let (dir, harness) = reduced(None);
         let output = dir.path().join("out");
         let stop = Arc::new(Taken(output.join(part)));
-        match harness.execute_until(TaskId::Publish, 1, &[1, 2], stop) {
-            Err(TaskError::Failed(text)) => assert!(text.contains("is not this job's"), "{text}"),
-            other => panic!("the task did not fail: {other:?}"),
-        }
+        let outcome = harness.execute_until(TaskId::Publish, 1, &[1, 2], stop);
+        assert_failed(outcome, &["is not this job's"]);
         assert!(!output.join("_SUCCESS").exists());
         assert_eq!(fs::read(output.join("_mapreduce/owner")).unwrap(), b"another");
     }
@@ -188,12 +173,7 @@ fn second_job_keeps_results_of_first_job() {
         let second = Harness { spec: Arc::new(second), ..harness };
         let before = second.parts();
         for outcome in [second.map(0, 1), second.reduce(0, 1, &[1])] {
-            match outcome {
-                Err(TaskError::Failed(text)) => {
-                    assert!(text.contains("results of another job are in"), "{text}");
-                }
-                other => panic!("the task did not fail: {other:?}"),
-            }
+            assert_failed(outcome, &["results of another job are in"]);
         }
         second.publish(&[1, 2]).unwrap_err();
         assert_eq!(second.parts(), before);

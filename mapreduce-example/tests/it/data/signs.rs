@@ -72,14 +72,8 @@ fn signs(how: How) -> (usize, Vec<usize>, usize) {
     std::fs::write(path("in"), "a line of text\n".repeat(1_000)).unwrap();
     let mut registry = Registry::empty();
     registry.add(Kind::new("bytes", "counts bytes", move |_| Ok(Bytes(how))));
-    let asked = JobRequest {
-        job: "bytes",
-        arguments: &[],
-        input: &path("in"),
-        output: &path("out"),
-        reducers: 40,
-        split_bytes_max: 1 << 20,
-    };
+    let [input, output] = ["in", "out"].map(path);
+    let asked = JobRequest { output: &output, reducers: 40, ..JobRequest::new("bytes", &input) };
     let harness = Harness::with_registry(registry, &Stores::new(), &asked, Limits::default());
     let signs = |task, inputs: &[u32]| {
         let signs = Arc::new(Signs::default());

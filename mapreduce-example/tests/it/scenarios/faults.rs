@@ -24,9 +24,8 @@ fn job_survives_random_crashes_and_hangs() {
             Call { takes: 100 * MS, fate }
         });
         drop(harness.crew(1, luck).keep(3));
-        let spec = job(1, 8, 10, 1_000);
-        let id = harness.submit(&spec).await;
-        let verdict = harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 8, 10, 1_000)).await;
+        let verdict = harness.expect(id).await;
         assert!(verdict.handed_out.len() > 19, "no fault occurred");
         assert!(verdict.finished.values().all(|times| *times == 1));
     });
@@ -45,8 +44,7 @@ async fn kill_leader(harness: &Harness) {
 fn finished_tasks_survive_leader_crash() {
     play(3, |harness| async move {
         drop(harness.crew(1, takes(SECOND)).keep(3));
-        let spec = job(1, 12, 12, 1);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 12, 12, 1)).await;
         for phase in [Phase::Map, Phase::Reduce] {
             let of_phase = |view: &mapreduce_example::coordinator::JobView| match phase {
                 Phase::Map => view.summary.maps.done,
@@ -58,7 +56,7 @@ fn finished_tasks_survive_leader_crash() {
             kill_leader(&harness).await;
             assert!(of_phase(&harness.view(id).await) >= done);
         }
-        let verdict = harness.expect(id, &spec).await;
+        let verdict = harness.expect(id).await;
         // The count covers 12 map tasks and 12 reduce tasks. It omits the publish task, because
         // that task ends the job, and the checker does not count the tasks of an ended job.
         assert_eq!(verdict.finished.len(), 24);
@@ -74,8 +72,7 @@ fn finished_tasks_survive_leader_crash() {
 fn finished_tasks_survive_crash_of_all_nodes() {
     play(3, |harness| async move {
         drop(harness.crew(2, takes(2 * SECOND)).keep(2));
-        let spec = job(1, 12, 4, 1);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 12, 4, 1)).await;
         harness.until(id, |view| view.summary.maps.done >= 3).await;
         let done = harness.view(id).await.summary.maps.done;
         for node in harness.cluster.ids() {
@@ -84,7 +81,7 @@ fn finished_tasks_survive_crash_of_all_nodes() {
         harness.sleep(60 * SECOND).await;
         harness.cluster.start_all();
         assert!(harness.view(id).await.summary.maps.done >= done);
-        let verdict = harness.expect(id, &spec).await;
+        let verdict = harness.expect(id).await;
         assert!(verdict.finished.values().all(|times| *times == 1));
     });
 }
@@ -96,14 +93,13 @@ fn worker_continues_tasks_without_coordinator() {
     for seconds in [20, 55] {
         play(1, move |harness| async move {
             drop(harness.crew(2, takes(seconds * SECOND)).keep(2));
-            let spec = job(1, 4, 1, 1);
-            let id = harness.submit(&spec).await;
+            let id = harness.submit(&job(1, 4, 1, 1)).await;
             harness.until(id, |view| view.running.len() == 4).await;
             let leader = harness.cluster.wait_for_leader().await;
             harness.cluster.crash(leader, Crash::PowerLost);
             harness.sleep(40 * SECOND).await;
             harness.cluster.start(leader);
-            let verdict = harness.expect(id, &spec).await;
+            let verdict = harness.expect(id).await;
             assert!(verdict.finished.values().all(|times| *times == 1));
             let maps = harness.done(id, is_map);
             assert!(maps.iter().all(|done| done.written.is_some()), "{maps:?}");
@@ -122,10 +118,9 @@ fn slow_task_gets_backup_attempt() {
             _ => Call { takes: SECOND, fate: Fate::Goes },
         };
         drop(harness.crew(1, luck).keep(2));
-        let spec = job(1, 6, 2, 1);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 6, 2, 1)).await;
         let begun = harness.now();
-        harness.expect(id, &spec).await;
+        harness.expect(id).await;
         assert!(harness.now() - begun < 20 * SECOND, "after {:?}", harness.now() - begun);
         let third = harness.done(id, |task| task == TaskId::Map(3));
         assert_eq!(third.len(), 2);
@@ -147,9 +142,8 @@ fn only_lost_map_task_runs_again() {
             Call { takes: SECOND, fate }
         };
         drop(harness.crew(1, luck).keep(2));
-        let spec = job(1, 4, 3, 1);
-        let id = harness.submit(&spec).await;
-        let verdict = harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 4, 3, 1)).await;
+        let verdict = harness.expect(id).await;
         assert_eq!(harness.store.lost(), 1);
         let again: Vec<_> = verdict.finished.iter().filter(|(_, times)| **times > 1).collect();
         assert!(matches!(again[..], [((_, TaskId::Map(_)), 2)]), "{again:?}");
@@ -161,7 +155,6 @@ fn only_lost_map_task_runs_again() {
 fn cancelled_job_stops_and_frees_its_workers() {
     play(3, |harness| async move {
         let long = job(1, 4, 1, 1);
-        let short = job(2, 4, 1, 1);
         let long_job = long.clone();
         let luck = move |work: &Work| match *work.spec == long_job {
             true => Call { takes: 3600 * SECOND, fate: Fate::Goes },
@@ -173,8 +166,8 @@ fn cancelled_job_stops_and_frees_its_workers() {
         harness.clerk.cancel(first).await.unwrap();
         let cancelled = harness.now();
         assert_eq!(harness.end(first).await, JobState::Cancelled);
-        let second = harness.submit(&short).await;
-        harness.expect(second, &short).await;
+        let second = harness.submit(&job(2, 4, 1, 1)).await;
+        harness.expect(second).await;
         assert!(harness.now() - cancelled < 5 * SECOND, "the workers continued the cancelled job");
         assert!(harness.done(first, |_| true).iter().all(|done| done.written.is_none()));
     });
@@ -185,7 +178,6 @@ fn cancelled_job_stops_and_frees_its_workers() {
 fn repeated_task_failure_fails_only_its_job() {
     play(1, |harness| async move {
         let bad = job(1, 3, 1, 3);
-        let good = job(2, 3, 1, 3);
         let bad_job = bad.clone();
         let luck = move |work: &Work| {
             let fails = *work.spec == bad_job && work.id.task == TaskId::Map(1);
@@ -194,14 +186,14 @@ fn repeated_task_failure_fails_only_its_job() {
         };
         drop(harness.crew(1, luck).keep(2));
         let first = harness.submit(&bad).await;
-        let second = harness.submit(&good).await;
+        let second = harness.submit(&job(2, 3, 1, 3)).await;
         let JobState::Failed(why) = harness.end(first).await else {
             panic!("the job did not fail")
         };
         assert!(why.starts_with("map task 1 failed 3 times, the last time: job"), "{why}");
         assert_eq!(harness.view(first).await.failures.len(), 3);
         assert_eq!(harness.done(first, |task| task == TaskId::Map(1)).len(), 3);
-        harness.expect(second, &good).await;
+        harness.expect(second).await;
     });
 }
 
@@ -229,7 +221,7 @@ fn broken_worker_fails_no_job() {
         let specs = [job(1, 12, 4, 2), job(2, 1, 1, 2)];
         for spec in &specs {
             let id = harness.submit(spec).await;
-            let verdict = harness.expect(id, spec).await;
+            let verdict = harness.expect(id).await;
             assert!(verdict.failures > 0, "the broken worker got no task");
         }
     });
@@ -241,14 +233,13 @@ fn broken_worker_fails_no_job() {
 fn several_broken_workers_fail_no_job() {
     play(1, |harness| async move {
         let crew = harness.crew(1, takes(2 * SECOND));
-        let spec = job(1, 8, 2, 4);
         drop(crew.keep(1));
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 8, 2, 4)).await;
         harness.until_begun(id).await;
         for number in 1..4 {
             drop(crew.clone().with_broken(number).hire(number, 0));
         }
-        let verdict = harness.expect(id, &spec).await;
+        let verdict = harness.expect(id).await;
         assert!(verdict.failures > 4, "the broken workers got too few tasks");
     });
 }
@@ -261,10 +252,9 @@ fn single_worker_retries_failed_tasks() {
             Call { takes: 100 * MS, fate }
         };
         drop(harness.crew(1, luck).keep(1));
-        let spec = job(1, 2, 1, 3);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 2, 1, 3)).await;
         let begun = harness.now();
-        harness.expect(id, &spec).await;
+        harness.expect(id).await;
         // In each of the three phases, tasks fail twice. After each failure, the coordinator
         // withholds the task from the worker for one second. There must be no other delays.
         assert!(harness.now() - begun < 10 * SECOND, "after {:?}", harness.now() - begun);
@@ -283,8 +273,7 @@ fn worker_reports_hung_attempt_and_ends() {
         };
         let crew = harness.crew(2, luck).with_hang_max(30 * SECOND);
         let (_, ended) = crew.hire(1, 0);
-        let spec = job(1, 2, 1, 2);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 2, 1, 2)).await;
         let begun = harness.now();
         let patience = pin!(harness.sleep(TIME_LIMIT));
         let Either::Left((Ok(Ended::Hung(hung)), _)) = select(ended, patience).await else {
@@ -301,7 +290,7 @@ fn worker_reports_hung_attempt_and_ends() {
         );
         assert_eq!(view.running, [], "the worker kept its other task");
         drop(crew.hire(2, 0));
-        harness.expect(id, &spec).await;
+        harness.expect(id).await;
     });
 }
 
@@ -314,9 +303,8 @@ fn job_succeeds_despite_occasional_hangs() {
             Call { takes: 100 * MS, fate }
         });
         drop(harness.crew(2, luck).with_hang_max(5 * SECOND).keep(1));
-        let spec = job(1, 8, 4, 1_000);
-        let id = harness.submit(&spec).await;
-        let verdict = harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 8, 4, 1_000)).await;
+        let verdict = harness.expect(id).await;
         assert!(verdict.failures > 0, "no call hung");
     });
 }
@@ -328,8 +316,7 @@ fn paused_single_worker_keeps_its_tasks() {
     play(1, |harness| async move {
         let crew = harness.crew(2, takes(60 * SECOND));
         let (sleeper, _ended) = crew.hire(1, 0);
-        let spec = job(1, 2, 1, 1);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 2, 1, 1)).await;
         harness.until_begun(id).await;
         for _ in 0..5 {
             harness.cluster.executor().pause(sleeper.process);
@@ -337,7 +324,7 @@ fn paused_single_worker_keeps_its_tasks() {
             harness.cluster.executor().resume(sleeper.process);
             harness.sleep(3 * SECOND).await;
         }
-        let verdict = harness.expect(id, &spec).await;
+        let verdict = harness.expect(id).await;
         assert_eq!(verdict.handed_out.len(), 4, "a task was handed out again");
         assert!(harness.done(id, |_| true).iter().all(|done| done.written.is_some()));
     });
@@ -350,14 +337,13 @@ fn paused_worker_loses_its_task_to_another() {
     play(3, |harness| async move {
         let crew = harness.crew(1, takes(3 * SECOND));
         let (sleeper, _ended) = crew.hire(1, 0);
-        let spec = job(1, 1, 1, 1);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 1, 1, 1)).await;
         harness.until_begun(id).await;
         harness.cluster.executor().pause(sleeper.process);
         drop(crew.hire(2, 0));
         harness.sleep(7 * SECOND).await;
         harness.cluster.executor().resume(sleeper.process);
-        let verdict = harness.expect(id, &spec).await;
+        let verdict = harness.expect(id).await;
         assert!(verdict.finished.values().all(|times| *times == 1));
         assert!(verdict.handed_out.len() > 3, "no task was handed out again");
     });

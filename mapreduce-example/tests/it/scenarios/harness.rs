@@ -1,6 +1,7 @@
 //! The common setup of all scenarios: a coordinator cluster, its workers, and a client that submits
 //! jobs.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -32,6 +33,8 @@ pub(super) struct Harness {
     pub(super) store: Store,
     pub(super) clerk: Clerk,
     pub(super) random: Random,
+    /// The description of each submitted job.
+    specs: Arc<Mutex<BTreeMap<JobId, JobSpec>>>,
 }
 
 /// Runs the scenario several times, each time with another seed and a new cluster of `coordinators`
@@ -62,7 +65,7 @@ impl Harness {
         options.deadline = 3600 * SECOND;
         let clerk = Clerk::new(cluster.client(1, options));
         let random = Random::new(seed).fork("scenario");
-        Harness { cluster, store: Store::default(), clerk, random }
+        Harness { cluster, store: Store::default(), clerk, random, specs: Arc::default() }
     }
 
     pub(super) fn crew(
@@ -86,7 +89,9 @@ impl Harness {
     pub(super) async fn submit(&self, spec: &JobSpec) -> JobId {
         let mut random = self.random.fork(&format!("{spec:?}"));
         let token = u128::from(random.next());
-        self.clerk.submit(token, spec.clone()).await.unwrap()
+        let job = self.clerk.submit(token, spec.clone()).await.unwrap();
+        self.specs.lock().unwrap().insert(job, spec.clone());
+        job
     }
 
     /// Waits for the end of a job. Returns its final state.
@@ -127,9 +132,10 @@ impl Harness {
 
     /// Waits for the end of the job. Checks that it succeeded with the correct result, and that the
     /// coordinator and the workers followed the rules that `judge` checks.
-    pub(super) async fn expect(&self, job: JobId, spec: &JobSpec) -> Verdict {
+    pub(super) async fn expect(&self, job: JobId) -> Verdict {
         assert_eq!(self.end(job).await, JobState::Succeeded);
-        assert_eq!(self.store.published(job), Some(sequentially(spec)));
+        let expected = sequentially(&self.specs.lock().unwrap()[&job]);
+        assert_eq!(self.store.published(job), Some(expected));
         judge(&self.cluster.told(), &self.store).unwrap()
     }
 

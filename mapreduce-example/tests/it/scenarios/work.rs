@@ -13,9 +13,8 @@ use super::harness::{MS, SECOND, is_map, is_parallel, is_reduce, play, takes};
 fn two_workers_map_at_the_same_time() {
     play(1, |harness| async move {
         drop(harness.crew(1, takes(SECOND)).keep(2));
-        let spec = job(1, 4, 1, 1);
-        let id = harness.submit(&spec).await;
-        harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 4, 1, 1)).await;
+        harness.expect(id).await;
         assert!(is_parallel(&harness.done(id, is_map)));
     });
 }
@@ -24,9 +23,8 @@ fn two_workers_map_at_the_same_time() {
 fn two_workers_reduce_at_the_same_time() {
     play(1, |harness| async move {
         drop(harness.crew(1, takes(SECOND)).keep(2));
-        let spec = job(1, 1, 4, 1);
-        let id = harness.submit(&spec).await;
-        harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 1, 4, 1)).await;
+        harness.expect(id).await;
         assert!(is_parallel(&harness.done(id, is_reduce)));
     });
 }
@@ -41,9 +39,8 @@ fn each_map_task_runs_once_without_faults() {
             TaskId::Reduce(_) | TaskId::Publish => Call::default(),
         };
         drop(harness.crew(1, slow).keep(4));
-        let spec = job(1, 8, 10, 1);
-        let id = harness.submit(&spec).await;
-        harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 8, 10, 1)).await;
+        harness.expect(id).await;
         let mut maps: Vec<AttemptId> =
             harness.done(id, is_map).into_iter().map(|done| done.id).collect();
         maps.sort_unstable();
@@ -61,8 +58,7 @@ fn workers_end_only_after_output_is_final() {
             TaskId::Map(_) | TaskId::Reduce(_) => Call { takes: 50 * MS, fate: Fate::Goes },
         };
         let mut workers = harness.crew(1, slow_end).keep(3);
-        let spec = job(1, 8, 3, 1);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 8, 3, 1)).await;
         harness.clerk.close().await.unwrap();
         while !workers.is_empty() {
             let (ended, _, others) = select_all(workers).await;
@@ -73,7 +69,7 @@ fn workers_end_only_after_output_is_final() {
             );
             workers = others;
         }
-        harness.expect(id, &spec).await;
+        harness.expect(id).await;
     });
 }
 
@@ -82,18 +78,16 @@ fn workers_end_only_after_output_is_final() {
 fn small_job_does_not_wait_for_large_job() {
     play(1, |harness| async move {
         drop(harness.crew(1, takes(SECOND)).keep(2));
-        let large = job(1, 60, 1, 1);
-        let small = job(2, 2, 1, 1);
-        let first = harness.submit(&large).await;
+        let first = harness.submit(&job(1, 60, 1, 1)).await;
         harness.sleep(5 * SECOND).await;
-        let second = harness.submit(&small).await;
+        let second = harness.submit(&job(2, 2, 1, 1)).await;
         let begun = harness.now();
-        harness.expect(second, &small).await;
+        harness.expect(second).await;
         // The coordinator alternates between the two jobs. The four tasks of the small job
         // therefore wait only for a few tasks of the large job.
         assert!(harness.now() - begun < 10 * SECOND, "after {:?}", harness.now() - begun);
         assert_eq!(harness.view(first).await.state, JobState::Unfinished);
-        harness.expect(first, &large).await;
+        harness.expect(first).await;
     });
 }
 
@@ -108,10 +102,9 @@ fn small_job_does_not_wait_with_one_slot() {
             ids.push(harness.submit(spec).await);
         }
         harness.sleep(5 * SECOND).await;
-        let small = job(3, 2, 1, 1);
         let begun = harness.now();
-        let id = harness.submit(&small).await;
-        harness.expect(id, &small).await;
+        let id = harness.submit(&job(3, 2, 1, 1)).await;
+        harness.expect(id).await;
         // The small job has four tasks. Before each of them, the worker runs about one task of each
         // large job.
         assert!(harness.now() - begun < 20 * SECOND, "after {:?}", harness.now() - begun);
@@ -127,9 +120,8 @@ fn small_job_does_not_wait_with_one_slot() {
 fn small_tasks_need_few_commands() {
     play(1, |harness| async move {
         drop(harness.crew(4, takes(MS)).keep(4));
-        let spec = job(1, 600, 10, 1);
-        let id = harness.submit(&spec).await;
-        let verdict = harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 600, 10, 1)).await;
+        let verdict = harness.expect(id).await;
         assert_eq!(verdict.handed_out.len(), 611, "a task was handed out twice");
         let commands = harness.cluster.told().iter().filter(|told| told.command.is_some()).count();
         assert!(commands < 2 * 611, "{commands} commands");
@@ -144,10 +136,9 @@ fn idle_workers_send_no_commands() {
         let commands = harness.cluster.told().iter().filter(|told| told.command.is_some()).count();
         assert_eq!(commands, 5);
         // The idle workers take a new job at once.
-        let spec = job(1, 5, 1, 1);
         let begun = harness.now();
-        let id = harness.submit(&spec).await;
-        harness.expect(id, &spec).await;
+        let id = harness.submit(&job(1, 5, 1, 1)).await;
+        harness.expect(id).await;
         assert!(harness.now() - begun < SECOND, "after {:?}", harness.now() - begun);
     });
 }
@@ -159,13 +150,12 @@ fn stopped_worker_gives_back_tasks_at_once() {
     play(3, |harness| async move {
         let crew = harness.crew(1, takes(2 * SECOND));
         let (hand, ended) = crew.hire(1, 0);
-        let spec = job(1, 1, 1, 1);
-        let id = harness.submit(&spec).await;
+        let id = harness.submit(&job(1, 1, 1, 1)).await;
         harness.until_begun(id).await;
         hand.handle.stop();
         assert_eq!(ended.await, Ok(Ended::Stopped));
         let (_, second) = crew.hire(2, 0);
-        harness.expect(id, &spec).await;
+        harness.expect(id).await;
         let maps = harness.done(id, is_map);
         assert!(
             maps[1].begun - maps[0].begun < 2 * SECOND,
@@ -188,14 +178,13 @@ fn stopped_worker_reports_finished_tasks() {
             };
             let crew = harness.crew(2, luck);
             let (hand, ended) = crew.hire(1, 0);
-            let spec = job(1, 2, 1, 1);
-            let id = harness.submit(&spec).await;
+            let id = harness.submit(&job(1, 2, 1, 1)).await;
             harness.until_begun(id).await;
             harness.sleep(step * MS / 4).await;
             hand.handle.stop();
             assert_eq!(ended.await, Ok(Ended::Stopped));
             drop(crew.hire(2, 0));
-            harness.expect(id, &spec).await;
+            harness.expect(id).await;
             let maps = harness.done(id, is_map);
             let again = maps.iter().filter(|done| done.worker == 2);
             let written = maps.iter().filter(|done| done.worker == 1 && done.written.is_some());
@@ -211,15 +200,14 @@ fn worker_stopped_during_request_keeps_no_tasks() {
     for milliseconds in 0..12_u32 {
         play(1, move |harness| async move {
             let crew = harness.crew(1, takes(SECOND));
-            let spec = job(1, 1, 1, 1);
-            let id = harness.submit(&spec).await;
+            let id = harness.submit(&job(1, 1, 1, 1)).await;
             let (hand, ended) = crew.hire(1, 0);
             harness.sleep(milliseconds * MS).await;
             hand.handle.stop();
             assert_eq!(ended.await, Ok(Ended::Stopped));
             let (_, _second) = crew.hire(2, 0);
             let begun = harness.now();
-            harness.expect(id, &spec).await;
+            harness.expect(id).await;
             assert!(harness.now() - begun < 4 * SECOND, "the task waited until the lease expired");
         });
     }

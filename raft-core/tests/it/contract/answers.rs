@@ -101,8 +101,7 @@ fn leader_that_sends_a_snapshot_to_3() -> Replica {
     for command in ["a", "b", "c"] {
         leader.propose(command);
     }
-    leader.persist_all();
-    leader.receive(2, accepted(4));
+    leader.acknowledge_up_to(&[2], 4);
     leader.take_snapshot(3);
     leader.persist_all();
     leader.step(Input::Disconnected(NodeId(3)));
@@ -125,9 +124,7 @@ fn late_acknowledgement_does_not_end_wait_for_snapshot() {
 #[test]
 fn answer_after_failed_snapshot_transfer_resumes_replication() {
     let mut leader = leader_that_sends_a_snapshot_to_3();
-    let to = NodeId(3);
-    let outcome = SnapshotOutcome::Failed;
-    leader.step(Input::SnapshotSent { to, outcome });
+    leader.snapshot_sent(3, SnapshotOutcome::Failed);
     assert_eq!((leader.snapshots.len(), leader.sent_to(3)), (0, vec![]));
     // This late answer to an earlier message shows that node 3 needs no snapshot.
     leader.receive(3, accepted(4));

@@ -51,8 +51,7 @@ fn a_second_change_is_refused_while_one_is_under_way() {
 #[test]
 fn change_is_refused_during_leadership_transfer() {
     let mut leader = Replica::leader_in("1 2 3");
-    leader.node.transfer_leadership(Some(NodeId(2))).unwrap();
-    leader.drain();
+    leader.transfer(Some(2)).unwrap();
     let refused = assert_refused(&mut leader, &configuration("1 3"));
     assert_eq!(refused, ChangeError::Transferring { to: NodeId(2) });
 }

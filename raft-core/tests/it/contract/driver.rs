@@ -378,8 +378,7 @@ fn restart_restores_the_snapshot_before_applying_entries() {
     for command in ["a", "b", "c"] {
         replica.propose(command);
     }
-    replica.persist_all();
-    replica.receive(2, accepted(4));
+    replica.acknowledge_up_to(&[2], 4);
     replica.take_snapshot(3);
     replica.propose("d");
     replica.persist_all();

@@ -23,8 +23,7 @@ fn leader_awaits_an_incarnation_until_the_peer_responds() {
     let mut node = Replica::start(Options::new(NodeId(1)), Disk::empty(unnamed(&[1, 2, 3])));
     assert!(!node.node.awaits_incarnation_of(NodeId(3)));
     node.elect();
-    node.persist_all();
-    node.receive(2, accepted(1));
+    node.acknowledge_up_to(&[2], 1);
     assert!(!node.node.awaits_incarnation_of(NodeId(2)));
     assert!(node.node.awaits_incarnation_of(NodeId(3)));
 }

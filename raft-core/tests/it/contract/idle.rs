@@ -35,9 +35,7 @@ fn idle_cluster_sends_only_heartbeats_and_writes_nothing() {
         cluster.run(1000);
         let mut sent = BTreeMap::new();
         for _ in 0..1_000_000 / 20 {
-            for node in 1..=3 {
-                cluster.at(node).tick(20);
-            }
+            cluster.tick(20);
             loop {
                 cluster.collect();
                 for envelope in &cluster.wire {

@@ -86,8 +86,7 @@ fn window_is_limited_in_bytes_and_moves_with_answers() {
 fn uncommitted_entries_are_limited_in_number() {
     let mut leader = Replica::leader_with(|limits| limits.uncommitted_entries_max = 3);
     assert_eq!(proposals_until_busy(&mut leader), 3);
-    leader.persist_all();
-    leader.receive(2, accepted(3));
+    leader.acknowledge_up_to(&[2], 3);
     assert_eq!(leader.node.commit().0, 3);
     assert_eq!(proposals_until_busy(&mut leader), 2);
 }
@@ -96,8 +95,7 @@ fn uncommitted_entries_are_limited_in_number() {
 fn uncommitted_entries_are_limited_in_bytes() {
     let mut leader = Replica::leader_with(|limits| limits.uncommitted_bytes_max = 3 * COST);
     assert_eq!(proposals_until_busy(&mut leader), 3);
-    leader.persist_all();
-    leader.receive(2, accepted(3));
+    leader.acknowledge_up_to(&[2], 3);
     assert_eq!(proposals_until_busy(&mut leader), 2);
 }
 
@@ -224,8 +222,7 @@ fn truncated_entries_do_not_count_for_the_tail() {
 fn compacted_entries_leave_the_memory() {
     let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     leader.propose("only-here");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     leader.applied.clear();
     leader.sent.clear();
     let shows = |leader: &Replica| format!("{:?}", leader.node).contains("only-here");
@@ -239,8 +236,7 @@ fn applies_are_limited_in_entries() {
     let mut leader = Replica::leader_with(|limits| limits.applying_entries_max = 2);
     leader.applies_at_once = false;
     propose_at_once(&mut leader, 5);
-    leader.persist_all();
-    leader.receive(2, accepted(6));
+    leader.acknowledge_up_to(&[2], 6);
     assert_eq!(leader.node.handed_out().0, 3);
     leader.step(Input::Applied(LogIndex(2)));
     assert_eq!(leader.node.handed_out().0, 3, "a batch counts until all of it is applied");
@@ -256,8 +252,7 @@ fn applies_are_limited_in_bytes() {
         let mut leader = Replica::leader_with(|limits| limits.applying_bytes_max = bytes);
         leader.applies_at_once = false;
         propose_at_once(&mut leader, 5);
-        leader.persist_all();
-        leader.receive(2, accepted(6));
+        leader.acknowledge_up_to(&[2], 6);
         assert_eq!(leader.node.handed_out().0, handed_out);
         leader.step(Input::Applied(LogIndex(handed_out)));
         assert!(leader.node.handed_out().0 > handed_out);
@@ -288,8 +283,7 @@ fn slow_state_machine_delays_no_commits_and_no_heartbeats() {
     let mut leader = Replica::leader_with(|limits| limits.applying_entries_max = 1);
     leader.applies_at_once = false;
     propose_at_once(&mut leader, 5);
-    leader.persist_all();
-    leader.receive(2, accepted(6));
+    leader.acknowledge_up_to(&[2], 6);
     assert_eq!(leader.node.commit().0, 6);
     leader.sent.clear();
     leader.tick(100);
@@ -300,8 +294,7 @@ fn slow_state_machine_delays_no_commits_and_no_heartbeats() {
 fn the_entries_kept_behind_a_snapshot_are_limited_in_number() {
     let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 3);
     propose_at_once(&mut leader, 9);
-    leader.persist_all();
-    leader.receive(2, accepted(10));
+    leader.acknowledge_up_to(&[2], 10);
     leader.take_snapshot(10);
     assert_eq!(leader.node.status().start, id(1, 7));
     leader.persist_all();
@@ -313,8 +306,7 @@ fn the_entries_kept_behind_a_snapshot_are_limited_in_number() {
 fn the_entries_kept_behind_a_snapshot_are_limited_in_bytes() {
     let mut leader = Replica::leader_with(|limits| limits.kept_bytes_max = 2 * COST);
     propose_at_once(&mut leader, 9);
-    leader.persist_all();
-    leader.receive(2, accepted(10));
+    leader.acknowledge_up_to(&[2], 10);
     leader.take_snapshot(10);
     assert_eq!(leader.node.status().start, id(1, 8));
 }
@@ -438,8 +430,7 @@ fn answers_of_non_members_are_not_stored() {
 fn a_peer_that_needs_a_snapshot_is_sent_nothing_else() {
     let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     propose_at_once(&mut leader, 9);
-    leader.persist_all();
-    leader.receive(2, accepted(10));
+    leader.acknowledge_up_to(&[2], 10);
     leader.take_snapshot(10);
     leader.sent.clear();
     leader.step(Input::Disconnected(NodeId(3)));

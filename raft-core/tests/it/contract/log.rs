@@ -87,8 +87,7 @@ fn payload_is_not_copied_on_its_way_to_disk_and_followers() {
             payloads.extend(entries.iter().cloned());
         }
     }
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     payloads.extend(leader.applied.iter().skip(1).cloned());
     assert_eq!(payloads.len(), 4);
     for entry in payloads {

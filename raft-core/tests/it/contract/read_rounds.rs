@@ -181,8 +181,7 @@ fn each_overlapping_round_has_its_own_read_index() {
     let mut leader = on_long_link(Replica::leader_of(3));
     let first = leader.read();
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     let second = spaced_reads(&mut leader, 1)[0];
     let round = rounds_to(&leader, 2)[1];
     answer(&mut leader, 2, round);
@@ -193,8 +192,7 @@ fn each_overlapping_round_has_its_own_read_index() {
 #[test]
 fn overlapping_rounds_need_both_majorities_of_a_change() {
     let mut leader = on_long_link(Replica::leader_of(3));
-    leader.node.change_membership(&Configuration::new([1, 2].map(NodeId), [])).unwrap();
-    leader.drain();
+    leader.change_to(&Configuration::new([1, 2].map(NodeId), [])).unwrap();
     assert!(leader.node.configuration().is_joint());
     leader.sent.clear();
     let reads = spaced_reads(&mut leader, 3);

@@ -52,8 +52,7 @@ fn accepted_proposal_is_applied_under_its_id() {
     let a = leader.propose("a");
     let b = leader.propose("b");
     assert_eq!((a, b), (id(1, 2), id(1, 3)));
-    leader.persist_all();
-    leader.receive(2, accepted(3));
+    leader.acknowledge_up_to(&[2], 3);
     assert_eq!(leader.applied_ids(), [id(1, 1), a, b]);
     assert_eq!(text(&leader.applied), "- a b");
 }
@@ -262,8 +261,7 @@ fn absurd_snapshot_never_panics() {
                 let last = id(term, index);
                 replica.step(Input::SnapshotReceived(snapshot(last, &voters(3))));
                 replica.step(Input::SnapshotTaken(snapshot(last, &voters(3))));
-                let outcome = SnapshotOutcome::Delivered(last);
-                replica.step(Input::SnapshotSent { to: NodeId(2), outcome });
+                replica.snapshot_sent(2, SnapshotOutcome::Delivered(last));
                 send_more_messages(&mut replica);
             });
             assert!(told.is_ok(), "{state:?} panicked at a snapshot of term {term} up to {index}");
@@ -280,9 +278,7 @@ fn inputs_with_unknown_ids_are_ignored() {
         before.counters.malformed += 2;
         replica.step(Input::Persisted(WriteId(77)));
         replica.step(Input::Disconnected(NodeId(77)));
-        let to = NodeId(77);
-        let outcome = SnapshotOutcome::Failed;
-        replica.step(Input::SnapshotSent { to, outcome });
+        replica.snapshot_sent(77, SnapshotOutcome::Failed);
         let result = Fetched::Entries(entries(7, &[9]));
         replica.step(Input::Fetched { id: FetchId(77), result });
         assert_eq!(replica.node.status(), before);

@@ -97,14 +97,12 @@ fn read_rounds_wait_for_the_answer_of_a_slow_follower() {
     let mut leader = Replica::leader_of(3);
     let answer = |round| Message::HeartbeatResponse { round, received: LogIndex(1) };
     for _ in 0..100 {
-        leader.node.read_index().unwrap();
-        leader.drain();
+        leader.read();
         leader.receive(3, answer(leader.last_round(3).unwrap()));
     }
     assert_eq!((leader.reads.len(), leader.sent_to(2).len()), (100, 5));
     // Node 3 fails, so the next read needs node 2. It does not wait for the heartbeat interval.
-    leader.node.read_index().unwrap();
-    leader.drain();
+    leader.read();
     (0..2).for_each(|_| leader.receive(2, answer(leader.last_round(2).unwrap())));
     assert_eq!(leader.reads.len(), 101);
 }

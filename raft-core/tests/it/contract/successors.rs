@@ -8,13 +8,11 @@ use crate::harness::*;
 fn removed_leader() -> Replica {
     let mut leader = Replica::leader_of(3);
     leader.node.prefer_successor(Some(NodeId(2)));
-    leader.node.change_membership(&voters(3).without_member(NodeId(1))).unwrap();
-    leader.drain();
+    leader.change_to(&voters(3).without_member(NodeId(1))).unwrap();
     leader.receive(2, accepted(2));
     leader.receive(3, accepted(2));
     leader.propose("before the removal is committed");
-    leader.persist_all();
-    leader.receive(2, accepted(3));
+    leader.acknowledge_up_to(&[2], 3);
     leader.receive(3, accepted(4));
     assert_eq!((leader.node.role(), leader.node.commit().0), (Role::Leader, 3));
     leader

@@ -91,6 +91,17 @@ impl Cluster {
         count
     }
 
+    /// Delivers the messages that have been sent so far. Then each replica completes one write.
+    pub(crate) fn deliver_and_persist(&mut self) {
+        self.deliver();
+        self.replicas.values_mut().for_each(|replica| _ = replica.persist());
+    }
+
+    /// Advances the clocks of all replicas, and delivers nothing.
+    pub(crate) fn tick(&mut self, milliseconds: u64) {
+        self.replicas.values_mut().for_each(|replica| replica.tick(milliseconds));
+    }
+
     pub(crate) fn is_alive(&self, id: u64) -> bool {
         !self.dead.contains(&id)
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raft_core::{
     AppendOutcome, Applies, ChangeOutcome, Effects, Entry, EntryId, Envelope, Fetch, Input, Limits,
-    LogIndex, Message, Node, NodeId, Options, Read, ReadId, Role, SendSnapshot, SnapshotMeta, Term,
-    Write,
+    LogIndex, Message, Node, NodeId, Options, Read, ReadId, Role, SendSnapshot, SnapshotMeta,
+    SnapshotOutcome, Term, TransferError, Write,
 };
 
 use super::{Disk, GRANTED, accepted, envelope, ms, snapshot, voters, with_limits};
@@ -178,6 +178,12 @@ impl Replica {
         id
     }
 
+    pub(crate) fn transfer(&mut self, to: Option<u64>) -> Result<NodeId, TransferError> {
+        let begun = self.node.transfer_leadership(to.map(NodeId));
+        self.drain();
+        begun
+    }
+
     pub(crate) fn drain(&mut self) {
         self.node.drain(&mut self.effects);
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
@@ -236,6 +242,11 @@ impl Replica {
             self.disk.snapshot = Some(meta.clone());
         }
         self.step(Input::SnapshotReceived(meta));
+    }
+
+    /// Reports to the node how its snapshot transfer to `to` has ended.
+    pub(crate) fn snapshot_sent(&mut self, to: u64, outcome: SnapshotOutcome) {
+        self.step(Input::SnapshotSent { to: NodeId(to), outcome });
     }
 
     /// Stops the process and starts it again from its disk. An outstanding write is lost.

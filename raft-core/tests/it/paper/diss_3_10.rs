@@ -7,12 +7,6 @@ use raft_core::{
 
 use crate::harness::*;
 
-fn transfer(leader: &mut Replica, to: Option<u64>) -> Result<NodeId, TransferError> {
-    let begun = leader.node.transfer_leadership(to.map(NodeId));
-    leader.drain();
-    begun
-}
-
 /// How many TimeoutNow messages the leader has sent to `to`. This message tells the receiver to
 /// campaign.
 fn timeout_now_count(leader: &Replica, to: u64) -> usize {
@@ -24,8 +18,7 @@ fn timeout_now_count(leader: &Replica, to: u64) -> usize {
 fn leader_ahead_of_3() -> Replica {
     let mut leader = Replica::leader_of(3);
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     leader.sent.clear();
     leader
 }
@@ -43,7 +36,7 @@ fn follower(options: Options, members: Configuration) -> Replica {
 #[test]
 fn up_to_date_target_is_told_once_to_campaign() {
     let mut leader = leader_ahead_of_3();
-    assert_eq!(transfer(&mut leader, Some(2)), Ok(NodeId(2)));
+    assert_eq!(leader.transfer(Some(2)), Ok(NodeId(2)));
     assert_eq!(leader.node.transferring(), Some(NodeId(2)));
     assert_eq!((timeout_now_count(&leader, 2), timeout_now_count(&leader, 3)), (1, 0));
     leader.tick(100);
@@ -56,7 +49,7 @@ fn up_to_date_target_is_told_once_to_campaign() {
 #[test]
 fn target_is_told_to_campaign_after_it_has_the_whole_log() {
     let mut leader = leader_ahead_of_3();
-    assert_eq!(transfer(&mut leader, Some(3)), Ok(NodeId(3)));
+    assert_eq!(leader.transfer(Some(3)), Ok(NodeId(3)));
     assert_eq!((timeout_now_count(&leader, 2), timeout_now_count(&leader, 3)), (0, 0));
     leader.receive(3, accepted(1));
     assert_eq!(timeout_now_count(&leader, 3), 0);
@@ -70,7 +63,7 @@ fn target_is_told_to_campaign_after_it_has_the_whole_log() {
 fn transfer_waits_for_uncommitted_entries_too() {
     let mut leader = leader_ahead_of_3();
     leader.propose("b");
-    transfer(&mut leader, Some(2)).unwrap();
+    leader.transfer(Some(2)).unwrap();
     assert_eq!(timeout_now_count(&leader, 2), 0);
     leader.receive(2, accepted(3));
     assert_eq!(timeout_now_count(&leader, 2), 1);
@@ -81,12 +74,11 @@ fn transfer_waits_for_uncommitted_entries_too() {
 #[test]
 fn transfer_without_a_target_picks_the_longest_log() {
     let mut leader = leader_ahead_of_3();
-    assert_eq!(transfer(&mut leader, None), Ok(NodeId(2)));
+    assert_eq!(leader.transfer(None), Ok(NodeId(2)));
     let mut leader = leader_ahead_of_3();
     leader.propose("b");
-    leader.persist_all();
-    leader.receive(3, accepted(3));
-    assert_eq!(transfer(&mut leader, None), Ok(NodeId(3)));
+    leader.acknowledge_up_to(&[3], 3);
+    assert_eq!(leader.transfer(None), Ok(NodeId(3)));
 }
 
 /// A voter that was silent for more than an election timeout cannot be the target, even if it has
@@ -102,9 +94,9 @@ fn leadership_is_not_transferred_to_a_silent_voter() {
         leader.tick(silent - 400);
         leader.receive(3, accepted(1));
         if best == 3 {
-            assert_eq!(transfer(&mut leader, Some(2)), Err(TransferError::NoCandidate));
+            assert_eq!(leader.transfer(Some(2)), Err(TransferError::NoCandidate));
         }
-        assert_eq!(transfer(&mut leader, None), Ok(NodeId(best)), "after {silent} ms");
+        assert_eq!(leader.transfer(None), Ok(NodeId(best)), "after {silent} ms");
     }
 }
 
@@ -113,7 +105,7 @@ fn leadership_is_not_transferred_to_a_silent_voter() {
 #[test]
 fn transfer_blocks_proposals_and_changes_but_not_reads() {
     let mut leader = leader_ahead_of_3();
-    transfer(&mut leader, Some(3)).unwrap();
+    leader.transfer(Some(3)).unwrap();
     let to = NodeId(3);
     assert_eq!(leader.node.propose("b".into()), Err(ProposeError::Transferring { to }));
     let change = leader.node.change_membership(&voters(2));
@@ -136,7 +128,7 @@ fn transfer_is_aborted_after_an_election_timeout() {
     for is_told in [false, true] {
         let mut leader = leader_ahead_of_3();
         leader.tick(30);
-        transfer(&mut leader, Some(3)).unwrap();
+        leader.transfer(Some(3)).unwrap();
         if is_told {
             leader.receive(3, accepted(2));
         }
@@ -157,7 +149,7 @@ fn transfer_is_aborted_after_an_election_timeout() {
         leader.sent.clear();
         leader.receive(3, accepted(3));
         assert_eq!(timeout_now_count(&leader, 3), 0, "the aborted transfer does not continue");
-        assert_eq!(transfer(&mut leader, Some(3)), Ok(NodeId(3)), "a new transfer can start");
+        assert_eq!(leader.transfer(Some(3)), Ok(NodeId(3)), "a new transfer can start");
         assert_eq!(timeout_now_count(&leader, 3), 1);
     }
 }
@@ -166,24 +158,24 @@ fn transfer_is_aborted_after_an_election_timeout() {
 fn refused_transfer_names_the_reason_and_changes_nothing() {
     let mut follower = follower(Options::new(NodeId(1)), voters(3));
     let leader = Some(NodeId(2));
-    assert_eq!(transfer(&mut follower, None), Err(TransferError::NotLeader { leader }));
-    assert_eq!(transfer(&mut follower, Some(2)), Err(TransferError::NotLeader { leader }));
+    assert_eq!(follower.transfer(None), Err(TransferError::NotLeader { leader }));
+    assert_eq!(follower.transfer(Some(2)), Err(TransferError::NotLeader { leader }));
 
     let mut leader = Replica::leader_of(3);
-    assert_eq!(transfer(&mut leader, Some(1)), Err(TransferError::LeadsAlready));
-    assert_eq!(transfer(&mut leader, Some(9)), Err(TransferError::NoCandidate), "a stranger");
+    assert_eq!(leader.transfer(Some(1)), Err(TransferError::LeadsAlready));
+    assert_eq!(leader.transfer(Some(9)), Err(TransferError::NoCandidate), "a stranger");
     assert_eq!(leader.node.transferring(), None);
     leader.propose("it goes on");
-    transfer(&mut leader, Some(3)).unwrap();
+    leader.transfer(Some(3)).unwrap();
     let to = NodeId(3);
     for again in [None, Some(1), Some(2), Some(3)] {
-        assert_eq!(transfer(&mut leader, again), Err(TransferError::InProgress { to }));
+        assert_eq!(leader.transfer(again), Err(TransferError::InProgress { to }));
     }
     assert_eq!(leader.node.transferring(), Some(to));
 
     let mut alone = Replica::leader_of(1);
-    assert_eq!(transfer(&mut alone, None), Err(TransferError::NoCandidate));
-    assert_eq!(transfer(&mut alone, Some(1)), Err(TransferError::LeadsAlready));
+    assert_eq!(alone.transfer(None), Err(TransferError::NoCandidate));
+    assert_eq!(alone.transfer(Some(1)), Err(TransferError::LeadsAlready));
     alone.propose("it goes on");
 }
 
@@ -193,21 +185,18 @@ fn leadership_never_goes_to_learner_or_wrong_incarnation() {
     let members = Configuration::new([1, 2].map(NodeId), [NodeId(4)]).with_voter(wiped);
     let mut leader = Replica::start(Options::new(NodeId(1)), Disk::empty(members));
     leader.elect();
-    leader.persist_all();
-    leader.receive(4, accepted(1));
-    leader.receive(3, accepted(1));
-    assert_eq!(transfer(&mut leader, Some(4)), Err(TransferError::NoCandidate));
+    leader.acknowledge_up_to(&[4, 3], 1);
+    assert_eq!(leader.transfer(Some(4)), Err(TransferError::NoCandidate));
     leader.receive(2, accepted(1));
-    assert_eq!(transfer(&mut leader, None), Ok(NodeId(2)));
+    assert_eq!(leader.transfer(None), Ok(NodeId(2)));
 
     // Node 3 has lost its disk. With its new disk (incarnation 7) it is only a learner until it has
     // caught up, so it cannot lead.
     let mut leader = Replica::leader_of(3);
     let wiped = Member::of_incarnation(NodeId(3), Incarnation(7), "");
-    leader.node.change_membership(&voters(2).with_voter(wiped)).unwrap();
-    leader.drain();
+    leader.change_to(&voters(2).with_voter(wiped)).unwrap();
     assert_eq!(crate::harness::members(leader.node.configuration()), "1 2 3 +3");
-    assert_eq!(transfer(&mut leader, Some(3)), Err(TransferError::NoCandidate));
+    assert_eq!(leader.transfer(Some(3)), Err(TransferError::NoCandidate));
 }
 
 /// A fault in openraft (#1805): the target of a transfer lacks the entry that made it a voter, and
@@ -216,12 +205,11 @@ fn leadership_never_goes_to_learner_or_wrong_incarnation() {
 fn target_first_gets_the_entry_that_made_it_a_voter() {
     let members = Configuration::new([1, 2].map(NodeId), [NodeId(3)]);
     let mut leader = Replica::leader(Options::new(NodeId(1)), Disk::empty(members));
-    leader.node.change_membership(&voters(3)).unwrap();
-    leader.drain();
+    leader.change_to(&voters(3)).unwrap();
     leader.receive(3, accepted(1));
     leader.persist_all();
     assert!(leader.node.configuration().is_joint() && leader.node.last() == id(1, 2));
-    assert_eq!(transfer(&mut leader, Some(3)), Ok(NodeId(3)));
+    assert_eq!(leader.transfer(Some(3)), Ok(NodeId(3)));
     leader.receive(3, accepted(1));
     assert_eq!(timeout_now_count(&leader, 3), 0);
     leader.receive(3, accepted(2));
@@ -242,17 +230,12 @@ fn target_first_gets_the_entry_that_made_it_a_voter() {
 /// leader at once, and not only after an election timeout.
 #[test]
 fn transfer_during_a_membership_change_needs_no_timeout() {
-    let mut cluster = Cluster::in_configuration("1 2 3 4 5", &[]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3 4 5", &[]);
     cluster.run(200);
     cluster.at(1).change("1 2 3 4").unwrap();
-    cluster.at(1).node.transfer_leadership(Some(NodeId(2))).unwrap();
-    cluster.at(1).drain();
+    cluster.at(1).transfer(Some(2)).unwrap();
     for _ in 0..40 {
-        cluster.deliver();
-        for id in 1..=5 {
-            cluster.at(id).persist();
-        }
+        cluster.deliver_and_persist();
     }
     assert_eq!(cluster.leaders(), [2]);
     assert_eq!(cluster.in_force(2), "1 2 3 4");
@@ -382,8 +365,7 @@ fn timeout_now_of_a_superseded_leader_is_ignored() {
 #[test]
 fn removed_leader_transfers_to_an_up_to_date_voter() {
     let mut leader = Replica::leader_of(4);
-    leader.node.change_membership(&Configuration::new([2, 3, 4].map(NodeId), [])).unwrap();
-    leader.drain();
+    leader.change_to(&Configuration::new([2, 3, 4].map(NodeId), [])).unwrap();
     leader.persist_all();
     (2..=4).for_each(|peer| leader.receive(peer, accepted(2)));
     leader.persist_all();

@@ -23,8 +23,7 @@ fn change_waits_for_a_commit_in_the_leaders_own_term() {
 /// diss. §4.1: "... the cluster's leader must not begin another change until the last one has committed."
 #[test]
 fn change_waits_for_commit_of_the_previous_configuration() {
-    let mut cluster = Cluster::in_configuration("1 2 3 +4", &[]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3 +4", &[]);
     // The leader appends the new configuration, sends it to node 2 only, and fails.
     cluster.cut.extend([(1, 3), (1, 4)]);
     cluster.at(1).change("1 2 3").unwrap();
@@ -173,16 +172,12 @@ fn new_server_gets_a_snapshot_and_becomes_a_voter() {
 /// C-new entry is committed. It does not count its own vote in elections unless it is part of its latest configuration."
 #[test]
 fn removed_server_campaigns_until_its_removal_is_committed() {
-    let mut cluster = Cluster::in_configuration("1 2 3", &[]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3", &[]);
     cluster.at(1).change("2").unwrap();
     // All nodes receive the joint configuration. Before the leader fails, only the two nodes that
     // are being removed, 1 and 3, receive the new configuration.
     for _ in 0..2 {
-        cluster.deliver();
-        for id in 1..=3 {
-            cluster.at(id).persist();
-        }
+        cluster.deliver_and_persist();
     }
     while cluster.in_force(1) != "2" {
         cluster.deliver();

@@ -143,8 +143,7 @@ fn joint_configuration_confirms_reads_by_both_majorities() {
     ] {
         let mut leader = Replica::leader_of(3);
         let target = Configuration::new([1, 4, 5].map(NodeId), []);
-        leader.node.change_membership(&target).unwrap();
-        leader.drain();
+        leader.change_to(&target).unwrap();
         leader.persist_all();
         for peer in 2..=5 {
             leader.receive(peer, accepted(2));
@@ -205,14 +204,12 @@ fn read_index_is_the_commit_index_when_its_round_starts() {
     let own = round(&leader);
     let second = leader.read();
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     assert_eq!(leader.node.commit(), LogIndex(2));
     answer(&mut leader, 2, own);
     assert_eq!(reads(&mut leader), [confirmed(first, 1)]);
     leader.propose("b");
-    leader.persist_all();
-    leader.receive(2, accepted(3));
+    leader.acknowledge_up_to(&[2], 3);
     answer(&mut leader, 2, own + 1);
     assert_eq!(reads(&mut leader), [confirmed(second, 2)]);
 }
@@ -250,8 +247,7 @@ fn read_waits_for_a_commit_in_the_leaders_own_term() {
 fn answer_of_an_earlier_term_confirms_no_read() {
     let mut leader = Replica::with_log(&[1], 4, 1);
     leader.elect();
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     assert_eq!(leader.node.commit(), LogIndex(2));
     let id = leader.read();
     let round = round(&leader);
@@ -321,8 +317,7 @@ fn pending_reads_are_refused_when_the_leader_steps_down() {
 #[test]
 fn pending_reads_are_refused_when_a_removed_leader_retires() {
     let mut leader = Replica::leader_of(3);
-    leader.node.change_membership(&Configuration::new([2, 3].map(NodeId), [])).unwrap();
-    leader.drain();
+    leader.change_to(&Configuration::new([2, 3].map(NodeId), [])).unwrap();
     leader.persist_all();
     for index in 2..4 {
         let id = leader.read();
@@ -391,8 +386,7 @@ fn new_incarnation_does_not_confirm_reads_for_the_old_one() {
     let mut leader = Replica::leader_of(5);
     let wiped = Member::of_incarnation(NodeId(5), Incarnation(7), "");
     let target = Configuration::new([1, 2].map(NodeId), []).with_learner(wiped);
-    leader.node.change_membership(&target).unwrap();
-    leader.drain();
+    leader.change_to(&target).unwrap();
     assert!(leader.node.configuration().is_joint());
     let id = leader.read();
     let round = round(&leader);

@@ -30,6 +30,12 @@ fn start_round(leader: &mut Replica) -> u64 {
     leader.last_round(2).expect("the leader has sent a round")
 }
 
+/// Starts a round of heartbeats, which `peers` answer.
+fn answered_round(leader: &mut Replica, peers: &[u64]) {
+    let round = start_round(leader);
+    peers.iter().for_each(|peer| answer(leader, *peer, round));
+}
+
 fn request_vote(transfer: bool) -> Message {
     Message::RequestVote { last: id(9, 9), transfer }
 }
@@ -68,8 +74,7 @@ fn the_lease_is_shorter_by_the_drift_of_both_clocks() {
         [(1000, 500 * 999 / 1001), (100_000, 500 * 900 / 1100), (499_999, 500 * 500 / 1500)]
     {
         let mut leader = leader_of(3, Lease { clock_drift_ppm });
-        let round = start_round(&mut leader);
-        answer(&mut leader, 2, round);
+        answered_round(&mut leader, &[2]);
         let held = lease_ms(&mut leader);
         assert!((milliseconds..=milliseconds + 1).contains(&held), "{held} ms, {clock_drift_ppm}");
         // A voter that has answered a heartbeat votes for no other node for an election timeout.
@@ -85,17 +90,13 @@ fn the_lease_is_shorter_by_the_drift_of_both_clocks() {
 fn lease_is_renewed_by_each_round_that_a_majority_answers() {
     let mut leader = leader_of(5, EXACT);
     for _ in 0..20 {
-        let round = start_round(&mut leader);
-        answer(&mut leader, 2, round);
-        let renewed = leader.now;
-        answer(&mut leader, 3, round);
-        assert_eq!(leader.node.read_by_lease(), Some(LogIndex(1)), "at {renewed:?}");
+        answered_round(&mut leader, &[2, 3]);
+        assert_eq!(leader.node.read_by_lease(), Some(LogIndex(1)), "at {:?}", leader.now);
     }
     // From here on, only one follower answers. Together with the leader, these are two of five
     // nodes, so the lease is not extended.
     for passed in [100, 200, 300, 400] {
-        let round = start_round(&mut leader);
-        answer(&mut leader, 2, round);
+        answered_round(&mut leader, &[2]);
         assert_eq!(leader.node.read_by_lease(), Some(LogIndex(1)), "{passed} ms later");
     }
     leader.tick(99);
@@ -129,8 +130,7 @@ fn late_answer_extends_the_lease_from_its_own_round() {
 fn round_started_by_a_read_renews_the_lease() {
     let mut leader = leader_of(3, EXACT);
     leader.tick(10);
-    leader.node.read_index().unwrap();
-    leader.drain();
+    leader.read();
     let round = leader.last_round(2).unwrap();
     answer(&mut leader, 3, round);
     assert_eq!(lease_ms(&mut leader), 500);
@@ -145,9 +145,7 @@ fn no_lease_before_a_commit_in_the_leaders_own_term() {
     leader.tick(500);
     leader.elect();
     leader.persist_all();
-    let round = start_round(&mut leader);
-    answer(&mut leader, 2, round);
-    answer(&mut leader, 3, round);
+    answered_round(&mut leader, &[2, 3]);
     assert_eq!(leader.node.read_by_lease(), None);
     leader.receive(2, accepted(2));
     assert_eq!(leader.node.read_by_lease(), Some(LogIndex(2)));
@@ -156,12 +154,10 @@ fn no_lease_before_a_commit_in_the_leaders_own_term() {
 #[test]
 fn no_lease_without_the_option_or_leadership() {
     let mut leader = Replica::leader_of(3);
-    let round = start_round(&mut leader);
-    answer(&mut leader, 2, round);
+    answered_round(&mut leader, &[2]);
     assert_eq!(leader.node.read_by_lease(), None);
     let mut leader = leader_of(3, EXACT);
-    let round = start_round(&mut leader);
-    answer(&mut leader, 2, round);
+    answered_round(&mut leader, &[2]);
     leader.receive_in(7, 2, heartbeat(0, 1));
     assert_eq!(leader.node.read_by_lease(), None);
 }
@@ -198,12 +194,9 @@ fn only_voter_holds_a_lease_without_answers() {
 fn no_lease_for_the_rest_of_the_term_after_timeout_now() {
     let mut leader = leader_of(3, EXACT);
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(3, accepted(2));
-    let round = start_round(&mut leader);
-    answer(&mut leader, 2, round);
-    leader.node.transfer_leadership(Some(NodeId(2))).unwrap();
-    leader.drain();
+    leader.acknowledge_up_to(&[3], 2);
+    answered_round(&mut leader, &[2]);
+    leader.transfer(Some(2)).unwrap();
     assert_eq!(leader.node.read_by_lease(), Some(LogIndex(2)), "node 2 still lacks an entry");
     leader.receive(2, accepted(2));
     assert!(leader.sent_to(2).contains(&Message::TimeoutNow));
@@ -211,9 +204,7 @@ fn no_lease_for_the_rest_of_the_term_after_timeout_now() {
     // The transfer fails, and the leader stays the leader. But the TimeoutNow may still reach the
     // target at any later time, so the leader gets no new lease.
     for _ in 0..50 {
-        let round = start_round(&mut leader);
-        answer(&mut leader, 2, round);
-        answer(&mut leader, 3, round);
+        answered_round(&mut leader, &[2, 3]);
         assert_eq!(leader.node.read_by_lease(), None);
     }
     assert_eq!((leader.node.role(), leader.node.transferring()), (Role::Leader, None));
@@ -230,10 +221,8 @@ fn no_lease_for_the_rest_of_the_term_after_timeout_now() {
 #[test]
 fn a_leader_that_retires_has_no_lease() {
     let mut leader = leader_of(3, EXACT);
-    let round = start_round(&mut leader);
-    answer(&mut leader, 2, round);
-    leader.node.change_membership(&Configuration::new([2, 3].map(NodeId), [])).unwrap();
-    leader.drain();
+    answered_round(&mut leader, &[2]);
+    leader.change_to(&Configuration::new([2, 3].map(NodeId), [])).unwrap();
     for index in 2..4 {
         leader.persist_all();
         leader.receive(2, accepted(index));
@@ -433,8 +422,7 @@ fn no_lease_is_held_by_one_leader_while_another_leads() {
 #[test]
 fn leader_without_quorum_refuses_reads_after_its_lease() {
     let mut leader = leader_of(3, EXACT);
-    let round = start_round(&mut leader);
-    answer(&mut leader, 2, round);
+    answered_round(&mut leader, &[2]);
     let asked = leader.read();
     leader.tick(500);
     leader.tick(100);

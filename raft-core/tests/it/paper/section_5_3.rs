@@ -21,8 +21,7 @@ fn leader_appends_a_command_and_sends_it_to_all_others() {
 fn leader_applies_an_entry_after_a_majority_has_it() {
     let mut leader = Replica::leader_of(5);
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     assert_eq!(text(&leader.applied), "-");
     leader.receive(3, accepted(2));
     assert_eq!(text(&leader.applied), "- a");
@@ -65,8 +64,7 @@ fn entry_is_committed_once_a_majority_has_it() {
 fn commit_includes_all_entries_of_previous_leaders() {
     let mut leader = Replica::with_log(&[1, 2, 2], 2, 0);
     leader.elect();
-    leader.persist_all();
-    leader.receive(2, accepted(4));
+    leader.acknowledge_up_to(&[2], 4);
     assert_eq!(leader.node.commit(), LogIndex(4));
     leader.read_all();
     assert_eq!(leader.applied_ids(), [id(1, 1), id(2, 2), id(2, 3), id(3, 4)]);
@@ -78,8 +76,7 @@ fn commit_includes_all_entries_of_previous_leaders() {
 fn appends_and_heartbeats_carry_the_commit_index() {
     let mut leader = Replica::leader_of(3);
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     leader.sent.clear();
     leader.propose("b");
     let commit = |message: &Message| {

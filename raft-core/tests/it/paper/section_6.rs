@@ -73,17 +73,13 @@ fn joint_commit_needs_majorities_of_both_configurations() {
 
 #[test]
 fn cluster_serves_requests_during_a_change() {
-    let mut cluster = Cluster::in_configuration("1 2 3", &[4, 5]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3", &[4, 5]);
     cluster.at(1).change("1 4 5").unwrap();
     let mut proposed = Vec::new();
     for n in 0..40 {
         let id = cluster.at(1).propose(&format!("{n}"));
         proposed.push(id);
-        cluster.deliver();
-        for id in 1..=5 {
-            cluster.at(id).persist();
-        }
+        cluster.deliver_and_persist();
     }
     cluster.settle();
     assert_eq!(cluster.in_force(1), "1 4 5");
@@ -145,8 +141,7 @@ fn joint_configuration_is_committed_by_its_own_rules() {
 #[test]
 fn next_leader_uses_the_configuration_that_it_has_received() {
     for received in [false, true] {
-        let mut cluster = Cluster::in_configuration("1 2 3", &[4]);
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_1_in("1 2 3", &[4]);
         cluster.change(1, "1 2 3 +4");
         cluster.partition(&[1]);
         if received {
@@ -192,8 +187,7 @@ fn new_voters_alone_cannot_decide_in_a_joint_configuration() {
 
 #[test]
 fn removed_servers_can_be_shut_down_after_the_change() {
-    let mut cluster = Cluster::in_configuration("1 2 3", &[4, 5]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3", &[4, 5]);
     cluster.change(1, "1 4 5");
     cluster.kill(2);
     cluster.kill(3);
@@ -223,8 +217,7 @@ fn learners_get_the_log_and_are_not_considered_for_majorities() {
 
 #[test]
 fn once_the_new_servers_have_caught_up_the_change_proceeds() {
-    let mut cluster = Cluster::in_configuration("1 2 3", &[4]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3", &[4]);
     for n in 0..20 {
         cluster.at(1).propose(&format!("{n}"));
     }
@@ -270,8 +263,7 @@ fn removed_leader_steps_down_once_its_removal_is_committed() {
 
 #[test]
 fn a_removed_leader_never_campaigns_again() {
-    let mut cluster = Cluster::in_configuration("1 2 3", &[]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3", &[]);
     cluster.change(1, "2 3");
     assert_ne!(cluster.newest_leader(), 1);
     let term = cluster.term(2);

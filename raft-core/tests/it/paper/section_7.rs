@@ -11,8 +11,7 @@ fn leader_that_compacted() -> Replica {
     for command in ["a", "b", "c", "d", "e"] {
         leader.propose(command);
     }
-    leader.persist_all();
-    leader.receive(2, accepted(6));
+    leader.acknowledge_up_to(&[2], 6);
     leader.take_snapshot(5);
     leader.persist_all();
     leader

@@ -303,9 +303,7 @@ fn wiped_follower_causes_no_panic_and_gets_no_commit_index() {
     cluster.at(3).disk = Disk::empty(voters(3));
     cluster.restart(3);
     for _ in 0..20 {
-        for node in 1..=3 {
-            cluster.at(node).tick(50);
-        }
+        cluster.tick(50);
         for _ in 0..20 {
             cluster.deliver();
             cluster.at(3).persist_all();
@@ -355,9 +353,7 @@ fn follower_gets_acknowledged_entries_again_that_it_has_lost() {
 fn follower_with_lost_entries_is_probed_once_a_heartbeat() {
     let mut leader = Replica::leader_of(3);
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
-    leader.receive(3, accepted(2));
+    leader.acknowledge_up_to(&[2, 3], 2);
     leader.propose("b");
     leader.tick(100);
     let round = leader.last_round(3).unwrap();

@@ -7,6 +7,7 @@ use raft_core::{
     Incarnation, Input, Lease, LogIndex, Member, Message, Node, NodeId, Options, Payload,
     RestoreError, Restored, Role, Term,
 };
+use test_support::assert_matches;
 
 use crate::harness::*;
 use crate::members::*;
@@ -195,8 +196,7 @@ fn refusal_by_a_lost_disk_does_not_shut_out_the_new_one() {
 
 #[test]
 fn new_member_gets_the_log_without_a_wait_for_the_clock() {
-    let mut cluster = Cluster::in_configuration("1 2", &[3]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2", &[3]);
     let target = cluster.at(1).node.configuration().with_learner(Member::new(NodeId(3), ""));
     cluster.at(1).change_to(&target).unwrap();
     cluster.settle();
@@ -287,8 +287,7 @@ fn voter_can_return_with_any_disk_after_failed_replacement() {
     leader.change_to(&before.with_voter(incarnated(2, 7))).unwrap();
     leader.receive_from_new(2, 7, accepted(1));
     assert_eq!(leader.in_force(), "1 2 3 +2");
-    let failed = wait_for_outcome(&mut leader);
-    assert!(matches!(failed, Err(ChangeFailed::NotCaughtUp { .. })), "{failed:?}");
+    assert_matches!(wait_for_outcome(&mut leader), Err(ChangeFailed::NotCaughtUp { .. }));
     leader.acknowledge(&[3]);
     assert_eq!(leader.in_force(), "1 2 3");
     let of_2 = |leader: &Replica| leader.node.configuration().voters()[1].incarnation;
@@ -299,8 +298,7 @@ fn voter_can_return_with_any_disk_after_failed_replacement() {
         leader.node.configuration().with_voter(incarnated(3, 7)),
         leader.node.configuration().without_member(NodeId(3)),
     ] {
-        let refused = leader.change_to(&target);
-        assert!(matches!(refused, Err(ChangeError::Invalid(_))), "{refused:?}");
+        assert_matches!(leader.change_to(&target), Err(ChangeError::Invalid(_)));
     }
     leader.change_to(&before).unwrap();
     for _ in 0..6 {

@@ -14,8 +14,7 @@ use crate::members::*;
 /// configuration.
 #[test]
 fn changes_of_two_leaders_cannot_both_be_committed() {
-    let mut cluster = Cluster::in_configuration("1 2 3 4", &[5]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3 4", &[5]);
     cluster.partition(&[1, 5]);
     // The change reaches only the first leader and its new server.
     cluster.at(1).change("1 2 3 4 5").unwrap();
@@ -38,16 +37,12 @@ fn changes_of_two_leaders_cannot_both_be_committed() {
 #[test]
 fn next_leader_completes_an_interrupted_change() {
     for deliveries in 0..12 {
-        let mut cluster = Cluster::in_configuration("1 2 3", &[4, 5]);
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_1_in("1 2 3", &[4, 5]);
         cluster.change(1, "1 2 3 +4 +5");
         cluster.at(1).change("3 4 5").unwrap();
         let mut was_joint = cluster.at(1).node.configuration().is_joint();
         for _ in 0..deliveries {
-            cluster.deliver();
-            for id in 1..=5 {
-                cluster.at(id).persist();
-            }
+            cluster.deliver_and_persist();
             was_joint |= cluster.replicas.values().any(|r| r.node.configuration().is_joint());
         }
         cluster.kill(1);
@@ -66,8 +61,7 @@ fn next_leader_completes_an_interrupted_change() {
 /// A fault in etcd (#11038): a removed leader does not step down.
 #[test]
 fn removed_leader_is_replaced_without_an_election_timeout() {
-    let mut cluster = Cluster::in_configuration("1 2 3", &[]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2 3", &[]);
     let before = [2, 3].map(|id| cluster.at(id).now);
     cluster.change(1, "2 3");
     assert_eq!(cluster.role(1), Role::Follower);
@@ -83,8 +77,7 @@ fn removed_leader_is_replaced_without_an_election_timeout() {
 #[test]
 fn removed_voter_of_two_learns_of_its_removal() {
     for removed in [1, 2] {
-        let mut cluster = Cluster::in_configuration("1 2", &[]);
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_1_in("1 2", &[]);
         let stays = 3 - removed;
         cluster.change(1, &stays.to_string());
         cluster.run(100);
@@ -102,8 +95,7 @@ fn removed_voter_of_two_learns_of_its_removal() {
 #[test]
 fn removed_member_gets_no_entry_after_its_removal() {
     for removed in ["1 2 3 4", "1 2 3 +4"] {
-        let mut cluster = Cluster::in_configuration(removed, &[]);
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_1_in(removed, &[]);
         cluster.at(1).change("1 2 3").unwrap();
         for i in 0..20 {
             cluster.at(1).propose(&i.to_string());
@@ -122,8 +114,7 @@ fn removed_member_gets_no_entry_after_its_removal() {
 /// cluster.
 #[test]
 fn voter_that_missed_its_removal_does_not_disrupt() {
-    let mut cluster = Cluster::in_configuration("1 2", &[]);
-    cluster.elect(1);
+    let mut cluster = Cluster::led_by_1_in("1 2", &[]);
     cluster.at(1).change("1").unwrap();
     while cluster.in_force(1) != "1" {
         cluster.deliver();
@@ -165,8 +156,7 @@ fn transfer_target_first_learns_that_it_is_a_voter() {
     assert_eq!(leader.in_force(), "1 2 3 4");
     assert!(leader.peer(4).matched < leader.node.last().index);
     leader.sent.clear();
-    leader.node.transfer_leadership(Some(NodeId(4))).unwrap();
-    leader.drain();
+    leader.transfer(Some(4)).unwrap();
     assert!(!leader.sent_to(4).contains(&Message::TimeoutNow));
     leader.acknowledge(&[4]);
     assert!(leader.sent_to(4).contains(&Message::TimeoutNow));
@@ -271,8 +261,7 @@ fn joining_node_is_named_before_it_becomes_a_voter() {
 #[test]
 fn wiped_voter_returns_as_a_learner_and_then_as_a_voter() {
     for directly in [false, true] {
-        let mut cluster = Cluster::in_configuration("1 2 3", &[]);
-        cluster.elect(1);
+        let mut cluster = Cluster::led_by_1_in("1 2 3", &[]);
         cluster.at(1).propose("x");
         cluster.settle();
         cluster.wipe(3);
@@ -313,8 +302,7 @@ fn returning_voter_does_not_count_in_the_old_voter_set() {
     let target = leader.node.configuration().with_learner(incarnated(3, 7));
     leader.change_to(&target).unwrap();
     assert_eq!(leader.in_force(), "1 2 <1 <2 <3 +3");
-    leader.persist_all();
-    leader.receive(3, accepted(2));
+    leader.acknowledge_up_to(&[3], 2);
     leader.receive_as(3, 7, accepted(2));
     assert_eq!(leader.commit(), 1);
     leader.receive(2, accepted(2));

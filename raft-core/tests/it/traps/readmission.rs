@@ -148,8 +148,7 @@ fn heartbeat_for_another_incarnation_shows_no_loss() {
 #[test]
 fn response_below_the_match_index_confirms_no_read() {
     let mut leader = Replica::leader_of(3);
-    leader.node.read_index().unwrap();
-    leader.drain();
+    leader.read();
     let round = leader.last_round(2).unwrap();
     leader.receive(2, Message::HeartbeatResponse { round, received: LogIndex(0) });
     assert_eq!(leader.reads, []);
@@ -276,8 +275,7 @@ fn transfer_ends_when_a_change_takes_the_vote_of_its_target() {
     for target in [Configuration::new(others(), []), Configuration::new(others(), [NodeId(2)])] {
         let mut leader = Replica::leader_of(3);
         leader.node.change_membership(&target).unwrap();
-        leader.node.transfer_leadership(Some(NodeId(2))).unwrap();
-        leader.drain();
+        leader.transfer(Some(2)).unwrap();
         leader.receive(2, accepted(2));
         assert!(!leader.sent_to(2).contains(&Message::TimeoutNow));
         leader.propose("accepted again");

@@ -163,8 +163,7 @@ fn a_lease_does_not_survive_a_transfer() {
     cluster.elect(1);
     cluster.run(300);
     assert!(cluster.at(1).node.read_by_lease().is_some());
-    cluster.at(1).node.transfer_leadership(Some(NodeId(2))).unwrap();
-    cluster.at(1).drain();
+    cluster.at(1).transfer(Some(2)).unwrap();
     // From here on, node 1 receives no messages, so it does not learn that node 2 leads. No
     // election timeout passes either, so node 1 does not step down.
     cluster.collect();

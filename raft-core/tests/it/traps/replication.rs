@@ -10,9 +10,7 @@ use crate::harness::*;
 fn entry_of_an_older_term_is_not_committed_by_counting() {
     let mut leader = Replica::with_log(&[1, 2], 3, 0);
     leader.elect();
-    leader.persist_all();
-    leader.receive(2, accepted(2));
-    leader.receive(3, accepted(2));
+    leader.acknowledge_up_to(&[2, 3], 2);
     assert_eq!(leader.node.commit().0, 0, "it is on all three disks");
     leader.receive(2, accepted(3));
     assert_eq!(leader.node.commit().0, 3);
@@ -177,8 +175,7 @@ fn after_compaction_the_previous_term_is_the_compacted_entrys() {
     });
     leader.propose("a");
     leader.propose("b");
-    leader.persist_all();
-    leader.receive(2, accepted(3));
+    leader.acknowledge_up_to(&[2], 3);
     leader.take_snapshot(2);
     leader.persist_all();
     assert_eq!(leader.node.status().start, id(1, 2));
@@ -294,8 +291,7 @@ fn lost_answer_about_compacted_entries_strands_no_follower() {
         for command in ["b", "c"] {
             leader.propose(command);
         }
-        leader.persist_all();
-        leader.receive(2, accepted(2));
+        leader.acknowledge_up_to(&[2], 2);
         leader.receive(2, accepted(4));
         leader.take_snapshot(4);
         leader.persist_all();

@@ -41,9 +41,7 @@ fn candidate_keeps_its_term_until_its_vote_is_durable() {
 /// not complete.
 fn run_with_stalled_disks(cluster: &mut Cluster, milliseconds: u64, stalled: &[u64]) {
     for _ in 0..milliseconds / 50 {
-        for node in 1..=3 {
-            cluster.at(node).tick(50);
-        }
+        cluster.tick(50);
         for _ in 0..4 {
             cluster.deliver();
             for node in (1..=3).filter(|node| !stalled.contains(node)) {

@@ -169,8 +169,7 @@ fn inconsistent_disk_is_a_restore_error() {
 fn leader_that_sends_a_snapshot_to_3() -> Replica {
     let mut leader = Replica::leader_with(|limits| limits.kept_entries_max = 0);
     leader.propose("a");
-    leader.persist_all();
-    leader.receive(2, accepted(2));
+    leader.acknowledge_up_to(&[2], 2);
     leader.take_snapshot(2);
     leader.step(Input::Disconnected(NodeId(3)));
     leader
@@ -185,9 +184,7 @@ fn failed_snapshot_transfer_is_retried_once_a_heartbeat() {
     let mut transfers = 0;
     for _ in 0..5 {
         transfers += leader.snapshots.drain(..).count();
-        let to = NodeId(3);
-        let outcome = SnapshotOutcome::Failed;
-        leader.step(Input::SnapshotSent { to, outcome });
+        leader.snapshot_sent(3, SnapshotOutcome::Failed);
         assert_eq!(leader.snapshots, [], "the retry waits for a heartbeat");
         leader.sent.clear();
         leader.tick(100);
@@ -196,9 +193,7 @@ fn failed_snapshot_transfer_is_retried_once_a_heartbeat() {
         leader.receive(2, Message::HeartbeatResponse { round, received: LogIndex(2) });
     }
     assert_eq!(transfers, 5);
-    let to = NodeId(3);
-    let outcome = SnapshotOutcome::Delivered(id(1, 2));
-    leader.step(Input::SnapshotSent { to, outcome });
+    leader.snapshot_sent(3, SnapshotOutcome::Delivered(id(1, 2)));
     leader.receive(3, accepted(2));
     assert_eq!(leader.peer(3).replication, Replication::Replicate);
     assert_eq!(leader.peer(3).next, LogIndex(3));
@@ -210,9 +205,7 @@ fn failed_snapshot_transfer_is_retried_once_a_heartbeat() {
 fn follower_is_probed_after_an_impossible_snapshot_outcome() {
     let mut leader = leader_that_sends_a_snapshot_to_3();
     leader.sent.clear();
-    let to = NodeId(3);
-    let outcome = SnapshotOutcome::Delivered(id(1, 99));
-    leader.step(Input::SnapshotSent { to, outcome });
+    leader.snapshot_sent(3, SnapshotOutcome::Delivered(id(1, 99)));
     assert_eq!(leader.sent_to(3), [append(id(1, 2), vec![], 2)], "the leader probes the follower");
 }
 
@@ -236,9 +229,7 @@ fn a_snapshot_that_takes_a_minute_to_send_causes_no_election() {
     cluster.restart(3);
     let mut wanted = 0;
     for _ in 0..60_000 / 50 {
-        for node in 1..=3 {
-            cluster.at(node).tick(50);
-        }
+        cluster.tick(50);
         for _ in 0..4 {
             cluster.deliver();
             (1..=3).for_each(|node| cluster.at(node).persist_all());
@@ -251,9 +242,7 @@ fn a_snapshot_that_takes_a_minute_to_send_causes_no_election() {
     assert_eq!((cluster.leaders(), cluster.at(1).node.term()), (vec![1], Term(1)));
     assert_eq!(cluster.at(3).node.leader(), Some(NodeId(1)));
     cluster.at(3).receive_snapshot(id(1, 2));
-    let to = NodeId(3);
-    let outcome = SnapshotOutcome::Delivered(id(1, 2));
-    cluster.at(1).step(Input::SnapshotSent { to, outcome });
+    cluster.at(1).snapshot_sent(3, SnapshotOutcome::Delivered(id(1, 2)));
     cluster.run(300);
     assert_eq!(cluster.at(3).node.commit(), LogIndex(2));
 }

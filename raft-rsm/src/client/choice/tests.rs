@@ -5,12 +5,13 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use raft_core::{Configuration, Member, Node, Options, Restored};
+use raft_core::{Configuration, Member};
 
 use super::*;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::codec::refusal::BUSY;
 use crate::deduplication::SessionId;
+use crate::testing::status::new_status;
 use crate::transport::{CallError, Connector, IdentifyError};
 use crate::{Client, ClientOptions, Identity, Incarnation, Runtime, block_on};
 
@@ -89,9 +90,7 @@ impl World {
 
     fn status(&self, node: NodeId, members: Vec<(NodeId, String)>) -> Status {
         let members = members.into_iter().map(|(id, address)| Member::new(id, address));
-        let restored = Restored::first_start(Configuration::of_members(members, [], []));
-        let core = Node::new(Options::new(node), restored).unwrap();
-        let status = crate::replica::raft::first_status(&core, None, 0, &crate::Options::new(node));
+        let status = new_status(node, Configuration::of_members(members, [], []));
         Status { leader: Some(node), incarnation: Incarnation(1), ..status }
     }
 }

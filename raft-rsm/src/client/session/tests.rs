@@ -192,30 +192,21 @@ fn parallel_commands_open_one_session() {
 fn session_limits_commands_in_flight() {
     let (session, _node) = session();
     assert_eq!(propose(&session, 0), Ok(1));
-    let id = lock(&session.commands.state).id.unwrap();
-    let begin = || {
-        let ends_at = session.commands.router.runtime.now() + Duration::from_secs(60);
-        let mut begun = Box::pin(session.commands.begin(id, ends_at));
-        ((&mut begun).now_or_never().map(|begun| begun.unwrap().unwrap()), begun)
-    };
-    let mut pending: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| begin().0.expect("room")).collect();
-    let (none, waiting) = begin();
-    assert!(none.is_none());
+    let (id, mut pending) = full(&session);
+    let mut waiting = begin(&session, id);
+    assert!((&mut waiting).now_or_never().is_none());
     // The limit applies to the distance between the oldest sequence number in flight and the next
     // one, not to the number of commands in flight. So the end of the latest command makes no room
     // for another command.
     pending.pop();
-    let (still_none, gives_up) = begin();
-    assert!(still_none.is_none());
-    drop(gives_up);
+    assert!(begin(&session, id).now_or_never().is_none());
     drop(pending.remove(0));
     let (_in_flight, request) = crate::block_on(waiting).unwrap().unwrap();
     assert_eq!((request.sequence, request.answered_below), (IN_FLIGHT_MAX + 1, 2));
 }
 
-/// Fills a session with commands in flight. Returns its id and these commands.
+/// Fills an open session with commands in flight. Returns its id and these commands.
 fn full(session: &Session<Counter>) -> (SessionId, Vec<InFlight<'_>>) {
-    propose(session, 0).expect("carried out");
     let id = lock(&session.commands.state).id.expect("it is open");
     let pending = (0..IN_FLIGHT_MAX).map(|_| {
         let begun = begin(session, id).now_or_never().expect("there is room");
@@ -236,6 +227,7 @@ fn begin(session: &Session<Counter>, id: SessionId) -> BoxFuture<'_, Began<'_>> 
 fn waiting_command_moves_on_when_session_ends() {
     for is_closed in [true, false] {
         let (session, _node) = session();
+        assert_eq!(propose(&session, 0), Ok(1));
         let (id, pending) = full(&session);
         let mut waiting = [begin(&session, id), begin(&session, id)];
         assert!(waiting.iter_mut().all(|waits| waits.now_or_never().is_none()));
@@ -258,6 +250,7 @@ fn waiting_command_moves_on_when_session_ends() {
 #[test]
 fn dropped_waiter_passes_its_turn_on() {
     let (session, _node) = session();
+    assert_eq!(propose(&session, 0), Ok(1));
     let (id, mut pending) = full(&session);
     let mut first = begin(&session, id);
     let mut second = begin(&session, id);

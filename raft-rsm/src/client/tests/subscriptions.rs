@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use raft_core::{Configuration, LogIndex, Node, Restored};
+use raft_core::{Configuration, LogIndex};
 
 use super::*;
 use crate::subscription::Position;
@@ -41,10 +41,7 @@ impl Connector for Released {
     async fn call(&self, to: NodeId, request: Bytes, _: Duration) -> Result<Bytes, CallError> {
         let (kind, body) = protocol::decode_request(&request).unwrap();
         Ok(if kind == Kind::Status {
-            let restored = Restored::first_start(Configuration::default());
-            let node = Node::new(raft_core::Options::new(to), restored).unwrap();
-            let status =
-                crate::replica::raft::first_status(&node, None, 0, &crate::Options::new(to));
+            let status = new_status(to, Configuration::default());
             protocol::encode_response(Ok(&Status { commit: COMMIT, ..status }))
         } else if kind == Kind::QueryWhenReady {
             let (wait, _) = protocol::read_first::<Duration>(body).unwrap();

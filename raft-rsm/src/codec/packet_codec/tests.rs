@@ -1,5 +1,6 @@
 use quickcheck::{Arbitrary, Gen};
 use raft_core::{Configuration, Entry, Member, Payload};
+use test_cluster::envelope;
 
 use super::*;
 
@@ -156,22 +157,18 @@ test_support::properties! {
     }
 }
 
-#[test]
-fn packet_decoder_refuses_impossible_count() {
+fn append_of(entries: Vec<Entry>) -> Packet {
     let message = Message::AppendEntries {
         previous: EntryId::ZERO,
-        entries: Vec::new().into(),
+        entries: entries.into(),
         commit: LogIndex::ZERO,
     };
-    let envelope = Envelope {
-        from: NodeId(1),
-        incarnation: Incarnation(1),
-        is_meant: true,
-        to: NodeId(2),
-        term: Term(1),
-        message,
-    };
-    let mut bytes = encoded(&Packet::Raft(envelope));
+    Packet::Raft(envelope(NodeId(1), NodeId(2), 1, message))
+}
+
+#[test]
+fn packet_decoder_refuses_impossible_count() {
+    let mut bytes = encoded(&append_of(Vec::new()));
     let count_at = bytes.len() - 4;
     bytes[count_at..].fill(0xff);
     assert_eq!(decode_packet(bytes.into()), Err(DecodePacketError::Count(u32::MAX)));
@@ -180,20 +177,7 @@ fn packet_decoder_refuses_impossible_count() {
 #[test]
 fn packet_decoder_does_not_copy_entry_payloads() {
     let entries = vec![Entry::command(EntryId::ZERO, vec![7; 100])];
-    let message = Message::AppendEntries {
-        previous: EntryId::ZERO,
-        entries: entries.into(),
-        commit: LogIndex(0),
-    };
-    let envelope = Envelope {
-        from: NodeId(1),
-        incarnation: Incarnation(1),
-        is_meant: true,
-        to: NodeId(2),
-        term: Term(1),
-        message,
-    };
-    let bytes = Bytes::from(encoded(&Packet::Raft(envelope)));
+    let bytes = Bytes::from(encoded(&append_of(entries)));
     let decoded = decode_packet(bytes.clone()).unwrap();
     let Packet::Raft(Envelope { message: Message::AppendEntries { entries, .. }, .. }) = decoded
     else {

@@ -10,6 +10,7 @@ use std::io::ErrorKind;
 
 use futures::executor::block_on;
 use raft_core::{Entry, EntryId, LogIndex, Term};
+use test_support::assert_matches;
 
 use self::disk::TestDisk;
 use self::story::{Host, SEGMENT_BYTES, Story, View, Views, members, write_of};
@@ -295,10 +296,7 @@ fn damaged_piece_stays_damaged_when_it_moves() {
     disk.put(path, &bytes);
     (2..100).for_each(|index| host.replace_log(&busy, index).unwrap());
     assert_ne!(segments(&disk)[0], *path);
-    assert!(matches!(
-        idle.read_now(LogIndex(2), LogIndex(2), 1),
-        Err(StorageError::Damaged { .. })
-    ));
+    assert_matches!(idle.read_now(LogIndex(2), LogIndex(2), 1), Err(StorageError::Damaged { .. }));
     assert_eq!(idle.verify(None).unwrap().unwrap().last.index, LogIndex(2));
     assert!(busy.verify(None).unwrap().is_none());
 }

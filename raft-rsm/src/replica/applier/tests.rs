@@ -170,11 +170,15 @@ fn carry_out(applier: &mut Applier, work: impl IntoIterator<Item = Work>) {
 }
 
 fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
+    store_with(&Sessions::default(), applier, last, value, time);
+}
+
+fn store_with(sessions: &Sessions, applier: &Applier, last: u64, value: u8, time: Duration) {
     let meta = SnapshotMeta::new(id(last), voters());
     let view = move |image: &mut dyn Write| image.write_all(&[value]);
     let header =
         ImageHeader { version: 0, library: 0, date_offset: 0, skipped: 0, time, checksum: None };
-    let sessions = Some(Sessions::default().freeze());
+    let sessions = Some(sessions.freeze());
     let frozen = Frozen { meta, header, sessions, view: Box::new(view), needs: 1 };
     write_snapshot(&*applier.shared.storage, None, frozen).expect("stored");
 }
@@ -504,19 +508,7 @@ fn sessions_are_restored_with_a_snapshot() {
     let session = outcome(&mut first, 1, 0, Draft::open(LIMITS), session_id).unwrap();
     assert_eq!(outcome(&mut first, 2, 1, in_session(session, 0, 7), byte), Ok(7));
     let mut second = applier();
-    let meta = SnapshotMeta::new(id(2), voters());
-    let header = ImageHeader {
-        version: 0,
-        library: 0,
-        date_offset: 0,
-        skipped: 0,
-        time: seconds(1),
-        checksum: None,
-    };
-    let sessions = Some(first.sessions.freeze());
-    let view = |image: &mut dyn Write| image.write_all(&[7]);
-    let frozen = Frozen { meta, header, sessions, view: Box::new(view), needs: 1 };
-    write_snapshot(&*second.shared.storage, None, frozen).expect("stored");
+    store_with(&first.sessions, &second, 2, 7, seconds(1));
     carry_out(&mut second, [restore(2)]);
     assert_eq!(outcome(&mut second, 3, 9, in_session(session, 0, 7), byte), Ok(7));
     assert!(machine(&second).times.is_empty());

@@ -86,21 +86,13 @@ impl CommitNotices {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Incarnation, LogIndex, NodeId, Term};
+    use raft_core::{LogIndex, NodeId};
 
     use super::*;
     use crate::replica::driver::fixtures::*;
 
     fn envelope(message: Message) -> Envelope {
-        let incarnation = Incarnation(0);
-        Envelope {
-            from: NodeId(1),
-            incarnation,
-            is_meant: true,
-            to: NodeId(2),
-            term: Term(1),
-            message,
-        }
+        test_cluster::envelope(NodeId(1), NodeId(2), 1, message)
     }
 
     #[test]
@@ -110,14 +102,8 @@ mod tests {
         state.settings.commit_notice_delay = SECOND;
         let deadline = state.after(SECOND);
         for to in [NodeId(2), NodeId(3)] {
-            let notice = Envelope {
-                from: NodeId(1),
-                incarnation: Incarnation(0),
-                is_meant: true,
-                to,
-                term: Term(1),
-                message: Message::Heartbeat { commit: LogIndex(1), round: None },
-            };
+            let heartbeat = Message::Heartbeat { commit: LogIndex(1), round: None };
+            let notice = Envelope { to, ..envelope(heartbeat) };
             notices.pass(&mut vec![notice], &state, |_| panic!("the notice must wait"));
             assert_eq!(notices.next_deadline(&state), deadline);
             state.now += SECOND / 2;

@@ -5,7 +5,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::task::Wake;
 
-use raft_core::{Configuration, Envelope, LogIndex, Message, NodeId, Restored};
+use raft_core::{Configuration, LogIndex, Message, NodeId, Restored};
+use test_cluster::envelope;
 
 use super::fixtures::{MS, Receipt, SECOND, caller, command};
 use super::*;
@@ -272,14 +273,8 @@ fn panic_is_the_stop_reason_even_if_its_wake_up_is_late() {
 }
 
 fn deliver(harness: &mut Harness, from: u64, term: u64, message: Message) {
-    harness.driver().intake().deliver(Packet::Raft(Envelope {
-        from: NodeId(from),
-        incarnation: Incarnation(0),
-        is_meant: true,
-        to: NodeId(1),
-        term: Term(term),
-        message,
-    }));
+    let packet = Packet::Raft(envelope(NodeId(from), NodeId(1), term, message));
+    harness.driver().intake().deliver(packet);
     harness.pass(MS);
 }
 

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
-use raft_core::{Incarnation, Term};
+use test_cluster::envelope;
 
 use super::*;
 use crate::codec::payload::{Deduplicated, Draft};
@@ -70,12 +70,7 @@ fn pending(queries: (usize, usize), others: usize) -> Pending {
 }
 
 fn packet() -> Packet {
-    let from = NodeId(2);
-    let to = NodeId(1);
-    let incarnation = Incarnation(0);
-    let term = Term(1);
-    let message = Message::TimeoutNow;
-    Packet::Raft(Envelope { from, incarnation, is_meant: true, to, term, message })
+    Packet::Raft(envelope(NodeId(2), NodeId(1), 1, Message::TimeoutNow))
 }
 
 #[test]

@@ -4,15 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use raft_core::{Incarnation, Member, Node, NodeId, Restored};
+use raft_core::{Incarnation, Member, NodeId};
 
 use super::empty::Question;
 use super::*;
 use crate::codec::protocol::{self, Kind};
-use crate::replica::raft::first_status;
 use crate::runtime::ThreadRuntime;
+use crate::testing::status::new_status;
 use crate::transport::{BindError, CallError, Connector, IdentifyError, Reply, Service};
-use crate::{Options, Status, Transport, block_on};
+use crate::{Status, Transport, block_on};
 
 const LIST: &str = "1=h:1,2=h:2";
 
@@ -44,13 +44,7 @@ impl Connector for Scripted {
                 protocol::encode_response(Ok(&Empty { incarnation, list, pinned: None }))
             }
             Other::Running(first) => {
-                let options = Options::new(to);
-                let node = Node::new(
-                    options.core.clone(),
-                    Restored::first_start(Configuration::default()),
-                )
-                .unwrap();
-                let status = first_status(&node, None, 0, &options);
+                let status = new_status(to, Configuration::default());
                 protocol::encode_response(Ok(&Status { configuration: first, ..status }))
             }
         })

@@ -190,7 +190,8 @@ impl Buf for WriteBatch {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Entry, EntryId, Envelope, Incarnation, LogIndex, Message, NodeId, Term};
+    use raft_core::{Entry, EntryId, LogIndex, Message, NodeId, Term};
+    use test_cluster::envelope;
 
     use super::super::frame::FrameDecoder;
     use super::*;
@@ -260,17 +261,7 @@ mod tests {
         let entries = commands.iter().zip(1..).map(entry).collect();
         let message =
             Message::AppendEntries { previous: EntryId::ZERO, entries, commit: LogIndex::ZERO };
-        let from = NodeId(1);
-        let to = NodeId(2);
-        let incarnation = Incarnation(0);
-        let packet = Packet::Raft(Envelope {
-            from,
-            incarnation,
-            is_meant: true,
-            to,
-            term: Term(1),
-            message,
-        });
+        let packet = Packet::Raft(envelope(NodeId(1), NodeId(2), 1, message));
         let mut batch = WriteBatch::default();
         batch.packet(None, &packet, BODY_BYTES_MAX).unwrap();
         batch.packet(None, &packet, 30_000).unwrap_err();

@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::FutureExt;
 use futures::executor::block_on;
-use raft_core::{Envelope, Message, NodeId, Term};
+use raft_core::{Envelope, Message, NodeId};
+use test_cluster::envelope;
 
 use self::harness::{Answering, Backend, Node, Raw, backend, cluster_of, identity, wait_until};
 use super::frame::{FrameKind, HEADER_BYTES, header};
@@ -31,6 +32,7 @@ const PEER: Hello = Hello {
     dialler: Dialler::Peer { node: TWO, incarnation: Incarnation(200), address: None },
 };
 const CLIENT: Hello = Hello { dialler: Dialler::Client, ..PEER };
+const VOTE: Message = Message::VoteResponse { candidate: Incarnation(0), granted: true };
 
 /// Defines each test for each kind of sockets.
 macro_rules! on_all_backends {
@@ -444,10 +446,7 @@ fn peer_is_dialled_at_changed_listed_address(backend: &Backend) {
     before.shutdown();
     let after = Node::start(backend, TWO, limits());
     node.set_peers(&[(TWO, &after)]);
-    wait_until(|| {
-        node.send(packet_to(TWO, 1));
-        after.terms().contains(&1)
-    });
+    send_until_received(&node, &after, 1, |term| packet_to(TWO, term));
     assert!(before.terms().is_empty());
 }
 
@@ -616,27 +615,19 @@ fn limits() -> TcpLimits {
 }
 
 fn packet(from: NodeId, term: u64) -> Packet {
-    let message = Message::VoteResponse { candidate: Incarnation(0), granted: true };
-    Packet::Raft(Envelope {
-        from,
-        incarnation: Incarnation(1),
-        is_meant: true,
-        to: ONE,
-        term: Term(term),
-        message,
-    })
+    Packet::Raft(Envelope { incarnation: Incarnation(1), ..envelope(from, ONE, term, VOTE) })
 }
 
 fn packet_to(to: NodeId, term: u64) -> Packet {
-    let message = Message::VoteResponse { candidate: Incarnation(0), granted: true };
-    Packet::Raft(Envelope {
-        from: ONE,
-        incarnation: Incarnation(1),
-        is_meant: true,
-        to,
-        term: Term(term),
-        message,
-    })
+    Packet::Raft(Envelope { incarnation: Incarnation(1), ..envelope(ONE, to, term, VOTE) })
+}
+
+/// Sends the packet of this term again and again, until `receiver` has got it.
+fn send_until_received(sender: &Node, receiver: &Node, term: u64, packet: impl Fn(u64) -> Packet) {
+    wait_until(|| {
+        sender.send(packet(term));
+        receiver.terms().contains(&term)
+    });
 }
 
 fn refusal(answer: &HelloAnswer) -> Refusal {

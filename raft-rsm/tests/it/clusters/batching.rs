@@ -1,12 +1,12 @@
 //! Work that a node delays, or does in its own task.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join, join_all};
-use raft_rsm::{Consistency, Options, Runtime, StopReason};
-use test_cluster::{Command, MemoryCluster};
+use raft_rsm::{Consistency, Options, StopReason};
+use test_cluster::{Command, MemoryCluster, On};
+use test_support::assert_matches;
 
 use crate::runtimes::on_each_runtime;
 
@@ -19,8 +19,6 @@ on_each_runtime! {
     #[needs_threads]
     only_machine_that_never_blocks_runs_inline
 }
-
-type On = Arc<dyn Runtime>;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -77,10 +75,7 @@ fn panic_in_the_drivers_task_stops_the_node(runtime: On) {
     });
     assert!(cluster.block_on(raft.propose(Command::Panic)).unwrap_err().may_take_effect());
     let reason = cluster.block_on(raft.stopped());
-    assert!(
-        matches!(&reason, StopReason::Machine { problem } if problem.contains("told to")),
-        "{reason}"
-    );
+    assert_matches!(&reason, StopReason::Machine { problem } if problem.contains("told to"));
 }
 
 fn only_machine_that_never_blocks_runs_inline(runtime: On) {

@@ -9,10 +9,10 @@ use futures::future::join_all;
 use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
 use raft_rsm::transport::Connector;
 use raft_rsm::{
-    Client, ClientError, ClientOptions, Consistency, MembershipChange, MembershipError, Runtime,
+    Client, ClientError, ClientOptions, Consistency, MembershipChange, MembershipError,
     TransferError,
 };
-use test_cluster::{Command, Counter, Loses, Lossy, MemoryCluster};
+use test_cluster::{Command, Counter, Loses, Lossy, MemoryCluster, On};
 use test_support::eventually;
 
 use crate::runtimes::on_each_runtime;
@@ -30,8 +30,6 @@ on_each_runtime! {
     client_runs_all_operator_requests
     client_receives_refusals_of_operator_requests
 }
-
-type On = Arc<dyn Runtime>;
 
 fn lossy(
     cluster: &MemoryCluster,

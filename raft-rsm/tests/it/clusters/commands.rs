@@ -1,13 +1,12 @@
 //! Commands and queries in a cluster without faults.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
+use raft_rsm::ProposeError;
 use raft_rsm::raft_core::Role;
-use raft_rsm::{ProposeError, Runtime};
-use test_cluster::{Command, MemoryCluster};
+use test_cluster::{Command, MemoryCluster, On};
 
 use crate::runtimes::on_each_runtime;
 
@@ -26,8 +25,6 @@ on_each_runtime! {
     status_changes_end_when_the_replica_stops
     log_time_continues_after_a_leader_change
 }
-
-type On = Arc<dyn Runtime>;
 
 fn rsm_basic_commands_are_answered_and_replicated(runtime: On) {
     let cluster = MemoryCluster::new(3, runtime);

@@ -1,11 +1,10 @@
 //! Replicas that apply the same commands, but return different responses.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raft_rsm::raft_core::{LogIndex, NodeId};
-use raft_rsm::{Options, Runtime, StopReason};
-use test_cluster::{Command, MemoryCluster};
+use raft_rsm::{Options, StopReason};
+use test_cluster::{Command, MemoryCluster, On};
 
 use crate::runtimes::on_each_runtime;
 
@@ -18,8 +17,6 @@ on_each_runtime! {
     divergence_report_ends_when_replicas_are_equal
     disabled_divergence_check_compares_nothing
 }
-
-type On = Arc<dyn Runtime>;
 
 const CHECK_ENTRIES: u64 = 10;
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raft_rsm::raft_core::Role;
-use raft_rsm::{Options, ProposeError, Raft, Runtime, SnapshotError, StopReason, Uncertain};
-use test_cluster::{Command, Counter, MemoryCluster};
+use raft_rsm::{Options, ProposeError, SnapshotError, StopReason, Uncertain};
+use test_cluster::{Command, MemoryCluster, On};
+use test_support::assert_matches;
 
 use crate::fakes::Hooked;
 use crate::runtimes::on_each_runtime;
@@ -31,23 +32,6 @@ on_each_runtime! {
     stopped_replica_refuses_requests_and_keeps_its_reason
     status_shows_no_leader_during_a_long_shutdown
     acknowledged_commands_survive_replica_crashes
-}
-
-type On = Arc<dyn Runtime>;
-
-/// Proposes a command in a separate task. The returned receiver gets the answer.
-fn propose_in_background(
-    cluster: &MemoryCluster,
-    raft: &Raft<Counter>,
-    command: Command,
-) -> futures::channel::oneshot::Receiver<Result<u64, ProposeError>> {
-    let (sender, receiver) = futures::channel::oneshot::channel();
-    let raft = raft.clone();
-    let task = async move {
-        let _ = sender.send(raft.propose(command).await);
-    };
-    cluster.runtime.spawn("caller", Box::pin(task));
-    receiver
 }
 
 /// Makes a deposed leader wait for the next leader for longer than a test takes. The callers of the
@@ -77,9 +61,8 @@ fn rsm_leader_partition_minority_commands_fail(runtime: On) {
     let old = cluster.leader();
     assert_eq!(cluster.block_on(cluster.raft(old).propose(Command::Inc)), Ok(1));
     cluster.network.isolate(old);
-    let callers: Vec<_> = (0..100)
-        .map(|_| propose_in_background(&cluster, cluster.raft(old), Command::Dec))
-        .collect();
+    let callers: Vec<_> =
+        (0..100).map(|_| cluster.propose_in_background(old, Command::Dec)).collect();
     let new = cluster.leader_of(&cluster.others(old));
     assert_eq!(cluster.block_on(cluster.raft(new).propose(Command::Inc)), Ok(2));
     cluster.network.heal();
@@ -105,7 +88,7 @@ fn proposal_replaced_by_a_snapshot_is_answered_maybe(runtime: On) {
     assert_eq!(cluster.block_on(cluster.raft(old).propose(Command::Inc)), Ok(1));
     cluster.network.isolate(old);
     let before = cluster.status(old).last;
-    let caller = propose_in_background(&cluster, cluster.raft(old), Command::Dec);
+    let caller = cluster.propose_in_background(old, Command::Dec);
     cluster.eventually("its entry", || cluster.status(old).last > before);
     let others = cluster.others(old);
     let new = cluster.leader_of(&others);
@@ -137,22 +120,18 @@ fn rsm_shutdown_answers_all_pending_proposals(runtime: On) {
     let cluster = MemoryCluster::new(3, runtime);
     let leader = cluster.leader();
     cluster.network.isolate(leader);
-    let callers: Vec<_> = (0..100)
-        .map(|_| propose_in_background(&cluster, cluster.raft(leader), Command::Inc))
-        .collect();
+    let callers: Vec<_> =
+        (0..100).map(|_| cluster.propose_in_background(leader, Command::Inc)).collect();
     for replica in cluster.replicas.values() {
         cluster.as_time_flies(replica.raft.shutdown());
     }
     for answer in cluster.block_on(join_all(callers)) {
         let error = answer.expect("answered").expect_err("nothing can be committed");
-        assert!(
-            matches!(
-                error,
-                ProposeError::Maybe(Uncertain::Stopped | Uncertain::LostLead)
-                    | ProposeError::Stopped
-                    | ProposeError::NotLeader { .. }
-            ),
-            "{error}"
+        assert_matches!(
+            error,
+            ProposeError::Maybe(Uncertain::Stopped | Uncertain::LostLead)
+                | ProposeError::Stopped
+                | ProposeError::NotLeader { .. }
         );
     }
 }
@@ -186,7 +165,7 @@ fn proposal_ends_early_if_no_leader_is_found(runtime: On) {
     let leader = cluster.leader();
     cluster.network.isolate(leader);
     let before = cluster.status(leader).last;
-    let caller = propose_in_background(&cluster, cluster.raft(leader), Command::Inc);
+    let caller = cluster.propose_in_background(leader, Command::Inc);
     cluster.eventually("its entry", || cluster.status(leader).last > before);
     let answer = cluster.as_time_flies(caller).expect("answered");
     assert_eq!(answer, Err(ProposeError::Maybe(Uncertain::LostLead)));
@@ -216,13 +195,13 @@ fn slow_machine_does_not_delay_commits_or_heartbeats(runtime: On) {
         replica.probe.hold();
     }
     let commit = cluster.status(leader).commit;
-    let first = propose_in_background(&cluster, cluster.raft(leader), Command::Inc);
+    let first = cluster.propose_in_background(leader, Command::Inc);
     let before = cluster.network.counters(leader).packets_out;
     // The first command is committed before the others are proposed.
     cluster.eventually("commitment", || cluster.status(leader).commit > commit);
     for _ in 1..5 {
         let commit = cluster.status(leader).commit;
-        drop(propose_in_background(&cluster, cluster.raft(leader), Command::Inc));
+        drop(cluster.propose_in_background(leader, Command::Inc));
         cluster.eventually("commitment", || cluster.status(leader).commit > commit);
     }
     // The leader keeps sending heartbeats long after the last command.
@@ -265,8 +244,7 @@ fn missing_committed_entry_stops_the_replica(runtime: On) {
     cluster.replicas[&leader].storage.forgets.store(true, Ordering::SeqCst);
     let error = cluster.block_on(cluster.raft(leader).propose(Command::Inc)).unwrap_err();
     assert_eq!(error, ProposeError::Maybe(Uncertain::Stopped));
-    let reason = cluster.block_on(cluster.raft(leader).stopped());
-    assert!(matches!(reason, StopReason::Storage { .. }), "{reason:?}");
+    assert_matches!(cluster.block_on(cluster.raft(leader).stopped()), StopReason::Storage { .. });
 }
 
 fn dropped_task_stops_the_replica_and_answers_callers(runtime: On) {
@@ -285,7 +263,7 @@ fn machine_panic_stops_the_replica_and_answers_callers(runtime: On) {
     let error = cluster.block_on(cluster.raft(leader).propose(Command::Panic)).unwrap_err();
     assert_eq!(error, ProposeError::Maybe(Uncertain::Stopped));
     let reason = cluster.block_on(cluster.raft(leader).stopped());
-    assert!(matches!(reason, StopReason::Machine { .. }), "{reason:?}");
+    assert_matches!(reason, StopReason::Machine { .. });
     let text = reason.to_string();
     assert!(text.contains("at entry ") && text.contains("the machine was told to"), "{text}");
 }
@@ -316,7 +294,7 @@ fn status_shows_no_leader_during_a_long_shutdown(runtime: On) {
     let raft = cluster.raft(leader).clone();
     let disk = &cluster.replicas[&leader].storage;
     disk.writes.hold();
-    let caller = propose_in_background(&cluster, &raft, Command::Inc);
+    let caller = cluster.propose_in_background(leader, Command::Inc);
     cluster.eventually("a write on its way", || disk.writes.waiting() > 0);
     let mut ended = cluster.in_background({
         let raft = raft.clone();

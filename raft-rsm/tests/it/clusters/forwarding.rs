@@ -14,9 +14,9 @@ use raft_rsm::transport::memory::MemoryConnector;
 use raft_rsm::transport::{CallError, Connector};
 use raft_rsm::wire::{Request, read_request};
 use raft_rsm::{
-    Forwarding, MembershipChange, Options, ProposeError, Raft, Runtime, SessionRequest, Uncertain,
+    Forwarding, MembershipChange, Options, ProposeError, Raft, SessionRequest, Uncertain,
 };
-use test_cluster::{Command, Counter, MemoryCluster};
+use test_cluster::{Command, Counter, MemoryCluster, On};
 
 use crate::runtimes::on_each_runtime;
 
@@ -37,8 +37,6 @@ on_each_runtime! {
     leader_of_another_incarnation_refuses_the_command
     waiting_commands_have_limits_and_end_at_shutdown
 }
-
-type On = Arc<dyn Runtime>;
 
 const NO_ANSWER: ProposeError = ProposeError::Maybe(Uncertain::NoAnswer);
 

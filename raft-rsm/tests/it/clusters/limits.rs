@@ -1,17 +1,16 @@
 //! A slow or hung component delays only the requests that need it. Limits and deadlines bound the
 //! delay.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::{
-    Consistency, MembershipChange, MembershipError, ProposeError, QueryError, Remembered, Runtime,
+    Consistency, MembershipChange, MembershipError, ProposeError, QueryError, Remembered,
     SnapshotError,
 };
-use test_cluster::{Command, MemoryCluster};
+use test_cluster::{Command, MemoryCluster, On};
 
 use crate::runtimes::on_each_runtime;
 
@@ -28,8 +27,6 @@ on_each_runtime! {
     full_session_table_refuses_without_a_log_entry
     expired_session_frees_its_place_without_other_writes
 }
-
-type On = Arc<dyn Runtime>;
 
 /// hashicorp/raft #503 and #666: a leader kept sending heartbeats while its disk was stalled.
 fn leader_with_a_hung_disk_is_replaced(runtime: On) {
@@ -89,10 +86,7 @@ fn queries_over_the_limit_do_not_block_proposals(runtime: On) {
         assert_eq!(refused, Err(QueryError::Busy));
     }
     // The state machine is busy with a query, but new entries are still committed.
-    let proposed = {
-        let raft = raft.clone();
-        cluster.in_background(async move { raft.propose(Command::Inc).await })
-    };
+    let proposed = cluster.propose_in_background(leader, Command::Inc);
     let commit = cluster.status(leader).commit;
     cluster.eventually("commitment", || {
         cluster.status(leader).last.index == cluster.status(leader).commit
@@ -133,10 +127,7 @@ fn snapshot_request_ends_at_its_timeout(runtime: On) {
     assert_eq!(cluster.block_on(raft.propose(Command::Inc)), Ok(1));
     probe.hold();
     let last = cluster.status(leader).last;
-    let held = {
-        let raft = raft.clone();
-        cluster.in_background(async move { raft.propose(Command::Inc).await })
-    };
+    let held = cluster.propose_in_background(leader, Command::Inc);
     cluster.eventually("a command", || cluster.status(leader).commit > last.index);
     for answer in cluster.block_on(join_all((0..3).map(|_| raft.snapshot()))) {
         assert_eq!(answer, Err(SnapshotError::TimedOut));

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::channel::oneshot::Receiver;
 use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
 use raft_rsm::storage::MemoryStorage;
-use raft_rsm::{MembershipChange, MembershipError, Options, Runtime, Uncertain};
+use raft_rsm::{MembershipChange, MembershipError, Options, Uncertain};
 use test_cluster::{
-    Command, ELECTION_TIMEOUT, LONG_ELECTION_TIMEOUT, MemoryCluster, slow_to_elect,
+    Command, ELECTION_TIMEOUT, LONG_ELECTION_TIMEOUT, MemoryCluster, On, slow_to_elect,
 };
 
 use crate::runtimes::on_each_runtime;
@@ -33,18 +34,15 @@ on_each_runtime! {
     removal_that_leaves_no_answering_majority_is_refused
 }
 
-type On = Arc<dyn Runtime>;
-
 const FOUR: NodeId = NodeId(4);
 
 fn member(id: NodeId, incarnation: u64) -> Member {
     Member::of_incarnation(id, Incarnation(incarnation), "")
 }
 
-fn change(
-    cluster: &MemoryCluster,
-    change: MembershipChange,
-) -> Result<Configuration, MembershipError> {
+type Outcome = Result<Configuration, MembershipError>;
+
+fn change(cluster: &MemoryCluster, change: MembershipChange) -> Outcome {
     let leader = cluster.leader();
     cluster.block_on(cluster.raft(leader).change_membership(change))
 }
@@ -184,7 +182,7 @@ struct Load {
     done: Arc<AtomicBool>,
     /// The number of finished rounds of all clients. A round is one command and one query.
     rounds: Arc<AtomicU64>,
-    clients: Vec<futures::channel::oneshot::Receiver<u64>>,
+    clients: Vec<Receiver<u64>>,
 }
 
 impl Load {
@@ -237,14 +235,20 @@ fn change_once(cluster: &MemoryCluster, change: MembershipChange) -> bool {
     cluster.block_on(cluster.raft(leader).change_membership(change)).is_ok()
 }
 
+/// Asks `leader` to add node 4 as a voter, and waits until the change has begun.
+fn begin_to_add_four(cluster: &MemoryCluster, leader: NodeId) -> Receiver<Outcome> {
+    let raft = cluster.raft(leader).clone();
+    let joins = MembershipChange::AddVoter(member(FOUR, 4));
+    let outcome = cluster.in_background(async move { raft.change_membership(joins).await });
+    cluster.eventually("its begin", || cluster.status(leader).configuration.contains(FOUR));
+    outcome
+}
+
 fn second_concurrent_membership_change_is_refused(runtime: On) {
     let cluster = MemoryCluster::new(3, runtime);
     let leader = cluster.leader();
     // The first change adds node 4, which is not running. The change therefore stays in progress.
-    let raft = cluster.raft(leader).clone();
-    let joins = MembershipChange::AddVoter(member(FOUR, 4));
-    let first = cluster.in_background(async move { raft.change_membership(joins).await });
-    cluster.eventually("its begin", || cluster.status(leader).configuration.contains(FOUR));
+    let first = begin_to_add_four(&cluster, leader);
     let configuration = cluster.status(leader).configuration;
     let second = change(&cluster, MembershipChange::Remove(cluster.others(leader)[0]));
     assert_eq!(second, Err(MembershipError::InProgress { configuration }));
@@ -276,10 +280,7 @@ fn unreachable_node_stays_a_learner(runtime: On) {
 fn membership_change_reports_lost_leadership(runtime: On) {
     let cluster = MemoryCluster::new(3, runtime);
     let leader = cluster.leader();
-    let raft = cluster.raft(leader).clone();
-    let joins = MembershipChange::AddVoter(member(FOUR, 4));
-    let waits = cluster.in_background(async move { raft.change_membership(joins).await });
-    cluster.eventually("its begin", || cluster.status(leader).configuration.contains(FOUR));
+    let waits = begin_to_add_four(&cluster, leader);
     cluster.network.isolate(leader);
     let error = cluster.as_time_flies(waits).expect("answered").unwrap_err();
     assert_eq!(error, MembershipError::Maybe(Uncertain::LostLead));
@@ -310,10 +311,7 @@ fn node_that_restarts_while_joining_becomes_a_voter(runtime: On) {
     cluster.start_empty(FOUR, 4);
     // The new node runs, but receives no packets yet.
     cluster.network.isolate(FOUR);
-    let raft = cluster.raft(leader).clone();
-    let joins = MembershipChange::AddVoter(member(FOUR, 4));
-    let joined = cluster.in_background(async move { raft.change_membership(joins).await });
-    cluster.eventually("its begin", || cluster.status(leader).configuration.contains(FOUR));
+    let joined = begin_to_add_four(&cluster, leader);
     cluster.network.heal();
     cluster.eventually("a first word", || cluster.status(FOUR).last.index.0 > 0);
     let disk = cluster.crash(FOUR);

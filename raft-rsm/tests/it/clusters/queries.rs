@@ -1,13 +1,13 @@
 //! Linearizable queries on leaders and followers, lease queries and stale queries.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use raft_rsm::raft_core::{Lease, NodeId};
 use raft_rsm::transport::memory::Faults;
-use raft_rsm::{Consistency, Options, QueryError, Runtime};
-use test_cluster::{Command, MemoryCluster, slow_to_elect};
+use raft_rsm::{Consistency, Options, QueryError};
+use test_cluster::{Command, MemoryCluster, On, slow_to_elect};
+use test_support::assert_matches;
 
 use crate::runtimes::on_each_runtime;
 
@@ -28,8 +28,6 @@ on_each_runtime! {
     #[needs_threads]
     hung_query_does_not_delay_others_past_the_deadline
 }
-
-type On = Arc<dyn Runtime>;
 
 const ALL: [Consistency; 3] = [Consistency::Linearizable, Consistency::Lease, Consistency::Stale];
 
@@ -60,10 +58,10 @@ fn isolated_leader_answers_no_linearizable_query(runtime: On) {
     assert_eq!(cluster.block_on(cluster.raft(new).propose(Command::Inc)), Ok(2));
     let late = cluster.block_on(cluster.raft(old).query(()));
     for answer in [cluster.block_on(early).expect("answered"), late] {
-        assert!(matches!(
+        assert_matches!(
             answer,
             Err(QueryError::Superseded | QueryError::NotLeader { .. } | QueryError::TimedOut)
-        ));
+        );
     }
     cluster.network.heal();
     cluster.leader();
@@ -81,7 +79,7 @@ fn isolated_follower_answers_no_linearizable_query(runtime: On) {
     // The first query is asked while the follower still knows the leader, and the second one after
     // it has lost the leader.
     let early = cluster.as_time_flies(cluster.raft(follower).query(()));
-    assert!(matches!(early, Err(QueryError::TimedOut | QueryError::Superseded)), "{early:?}");
+    assert_matches!(early, Err(QueryError::TimedOut | QueryError::Superseded));
     cluster.loses_its_leader(follower);
     let late = cluster.block_on(cluster.raft(follower).query(()));
     assert_eq!(late, Err(QueryError::NotLeader { leader: None }));
@@ -119,12 +117,9 @@ fn pending_follower_queries_end_after_a_leader_crash(runtime: On) {
         cluster.in_background(async move { join_all((0..20).map(|_| raft.query(()))).await });
     let _disk = cluster.crash(leader);
     for answer in cluster.block_on(asked).expect("answered") {
-        assert!(
-            matches!(
-                answer,
-                Err(QueryError::Superseded | QueryError::TimedOut | QueryError::NotLeader { .. })
-            ),
-            "{answer:?}"
+        assert_matches!(
+            answer,
+            Err(QueryError::Superseded | QueryError::TimedOut | QueryError::NotLeader { .. })
         );
     }
 }
@@ -264,10 +259,7 @@ fn hung_machine_does_not_delay_heartbeats(runtime: On) {
     for replica in cluster.replicas.values() {
         replica.probe.hold();
     }
-    let hung = cluster.in_background({
-        let raft = cluster.raft(leader).clone();
-        async move { raft.propose(Command::Inc).await }
-    });
+    let hung = cluster.propose_in_background(leader, Command::Inc);
     cluster.eventually("commitment", || {
         cluster.replicas.keys().all(|id| cluster.status(*id).commit > last)
     });

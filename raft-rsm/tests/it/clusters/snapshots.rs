@@ -1,15 +1,14 @@
 //! Snapshots are taken while commands continue, sent in chunks, and restored. They keep the log
 //! short.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::memory::Faults;
-use raft_rsm::{MembershipChange, Options, Runtime, SnapshotError};
-use test_cluster::{Command, HEARTBEAT_INTERVAL, MemoryCluster, slow_to_elect};
+use raft_rsm::{MembershipChange, Options, SnapshotError};
+use test_cluster::{Command, HEARTBEAT_INTERVAL, MemoryCluster, On, slow_to_elect};
 
 use crate::runtimes::on_each_runtime;
 
@@ -24,8 +23,6 @@ on_each_runtime! {
     refused_snapshot_is_not_offered_at_each_heartbeat
     snapshot_without_applied_entries_is_refused
 }
-
-type On = Arc<dyn Runtime>;
 
 fn bad() -> Faults {
     let millis = Duration::from_millis;

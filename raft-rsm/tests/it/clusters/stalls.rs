@@ -1,10 +1,9 @@
 //! State machines that hang or take very long for a command.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rsm::{Options, Runtime};
-use test_cluster::{Command, MemoryCluster};
+use raft_rsm::Options;
+use test_cluster::{Command, MemoryCluster, On};
 
 use crate::runtimes::on_each_runtime;
 
@@ -12,8 +11,6 @@ on_each_runtime! {
     #[needs_threads]
     leader_with_hanging_machine_transfers_leadership
 }
-
-type On = Arc<dyn Runtime>;
 
 fn quick_to_notice(options: &mut Options) {
     // The effect is that of the election timeout, which is the minimum.
@@ -24,8 +21,7 @@ fn leader_with_hanging_machine_transfers_leadership(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, quick_to_notice);
     let hanging = cluster.leader();
     cluster.replicas[&hanging].probe.hold();
-    let raft = cluster.raft(hanging).clone();
-    let caller = cluster.in_background(async move { raft.propose(Command::Inc).await });
+    let caller = cluster.propose_in_background(hanging, Command::Inc);
     cluster.eventually("another leader", || {
         cluster.status(hanging).leader.is_some_and(|leader| leader != hanging)
     });

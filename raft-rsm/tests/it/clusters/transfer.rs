@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{ProposeError, Runtime, TransferError, Uncertain};
-use test_cluster::{Command, LONG_ELECTION_TIMEOUT, MemoryCluster, slow_to_elect};
+use raft_rsm::{ProposeError, TransferError, Uncertain};
+use test_cluster::{Command, LONG_ELECTION_TIMEOUT, MemoryCluster, On, slow_to_elect};
 
 use crate::runtimes::on_each_runtime;
 
@@ -20,8 +20,6 @@ on_each_runtime! {
     leader_without_a_successor_shuts_down_at_once
     leader_shutdown_limits_its_wait_for_a_successor
 }
-
-type On = Arc<dyn Runtime>;
 
 /// Runs `work`, and checks that it takes less than an election timeout.
 fn without_an_election_timeout<T>(cluster: &MemoryCluster, work: impl FnOnce() -> T) -> T {
@@ -169,14 +167,10 @@ fn leader_shutdown_limits_its_wait_for_a_successor(runtime: On) {
     // take over.
     cluster.network.isolate(leader);
     let last = cluster.status(leader).last;
-    let raft = cluster.raft(leader).clone();
-    let pending = cluster.in_background({
-        let raft = raft.clone();
-        async move { raft.propose(Command::Dec).await }
-    });
+    let pending = cluster.propose_in_background(leader, Command::Dec);
     cluster.eventually("its entry", || cluster.status(leader).last > last);
     let began = cluster.runtime.now();
-    cluster.as_time_flies(raft.shutdown());
+    cluster.as_time_flies(cluster.raft(leader).shutdown());
     let took = cluster.runtime.now().saturating_sub(began);
     assert!(took < 2 * LONG_ELECTION_TIMEOUT, "it waited for {took:?}");
     let answer = cluster.block_on(pending).expect("answered");

@@ -5,8 +5,8 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use futures::FutureExt;
 use futures::future::join_all;
-use raft_rsm::{Options, QueryError, Runtime};
-use test_cluster::{Command, MemoryCluster};
+use raft_rsm::{Options, QueryError};
+use test_cluster::{Command, MemoryCluster, On};
 
 use crate::fakes::{Hooked, Work};
 use crate::runtimes::on_each_runtime;
@@ -18,8 +18,6 @@ on_each_runtime! {
     #[needs_threads]
     log_growth_during_a_snapshot_is_compacted
 }
-
-type On = Arc<dyn Runtime>;
 
 /// raft-rs #167 and #332: reads were dropped without an answer.
 fn pending_queries_end_when_their_leader_stops_leading(runtime: On) {

@@ -1,15 +1,15 @@
 //! A replicated counter, and functions that submit commands to it.
 
 use std::future::Future;
-use std::io;
 use std::ops::Range;
 
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{Context, ProposeError, SnapshotView, StateMachine};
+use raft_rsm::{Context, ProposeError, StateMachine};
 use raft_sim::{NodeSetup, Report};
 use serde::{Deserialize, Serialize};
+use test_cluster::snapshots_of;
 
-use super::harness::{Harness, MS, Proposal, SECOND, run};
+use super::harness::{Harness, MS, Proposal, SECOND, run, unchanged};
 
 /// A counter that never decreases.
 #[derive(Debug, Default)]
@@ -44,17 +44,7 @@ impl StateMachine for Counter {
         self.0
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.0.to_le_bytes();
-        Box::new(move |to: &mut dyn io::Write| to.write_all(&image))
-    }
-
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        let mut count = [0; 8];
-        image.read_exact(&mut count)?;
-        self.0 = u64::from_le_bytes(count);
-        Ok(())
-    }
+    snapshots_of!(self.0);
 }
 
 /// Runs a scenario on three nodes with each seed.
@@ -62,7 +52,7 @@ pub(super) fn rsm<F: Future<Output = ()> + Send + 'static>(
     seeds: Range<u64>,
     scenario: impl Fn(Harness<Counter>) -> F,
 ) -> Vec<Report> {
-    rsm_with(seeds, |_, _| {}, scenario)
+    rsm_with(seeds, unchanged, scenario)
 }
 
 /// Like [`rsm`], with changed settings.

@@ -5,9 +5,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_rsm::raft_core::{NodeId, Role};
+use raft_sim::NodeSetup;
 use raft_sim::registers::{Registers, Write};
 
-use super::harness::{Harness, MS, SECOND, run};
+use super::harness::{Harness, MS, SECOND, run, unchanged};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,25 +42,19 @@ async fn outage(harness: &Harness<Registers>, ids: &[NodeId]) -> Duration {
 fn paused_leader_is_replaced_within_election_timeouts() {
     let outages = Arc::new(Mutex::new(Vec::new()));
     let all = Arc::clone(&outages);
-    run(
-        3,
-        0..40,
-        Registers::default,
-        |_, _| {},
-        move |harness: Harness<Registers>| {
-            let all = Arc::clone(&all);
-            async move {
-                let leader = harness.one_leader().await;
-                let after = harness.draw(|random| random.duration(&(Duration::ZERO..SECOND)));
-                harness.sleep(SECOND + after).await;
-                harness.cluster.pause(leader);
-                let outage = outage(&harness, &harness.others(&[leader])).await;
-                all.lock().unwrap().push(outage);
-                harness.cluster.resume(leader);
-                harness.sleep(SECOND).await;
-            }
-        },
-    );
+    run(3, 0..40, Registers::default, unchanged, move |harness: Harness<Registers>| {
+        let all = Arc::clone(&all);
+        async move {
+            let leader = harness.one_leader().await;
+            let after = harness.draw(|random| random.duration(&(Duration::ZERO..SECOND)));
+            harness.sleep(SECOND + after).await;
+            harness.cluster.pause(leader);
+            let outage = outage(&harness, &harness.others(&[leader])).await;
+            all.lock().unwrap().push(outage);
+            harness.cluster.resume(leader);
+            harness.sleep(SECOND).await;
+        }
+    });
     let mut outages = std::mem::take(&mut *outages.lock().unwrap());
     outages.sort_unstable();
     println!("outages: {outages:?}");
@@ -89,12 +84,10 @@ fn leader_that_answers_with_stuck_disk_is_replaced_later() {
 }
 
 fn replace_leader_with_stuck_disk(tail_bytes_max: usize, wait_min: Duration, wait_max: Duration) {
-    let reports = run(
-        3,
-        0..40,
-        Registers::default,
-        move |_, setup| setup.options.core.limits.tail_bytes_max = tail_bytes_max,
-        move |harness: Harness<Registers>| async move {
+    let set_up =
+        |_, setup: &mut NodeSetup| setup.options.core.limits.tail_bytes_max = tail_bytes_max;
+    let reports =
+        run(3, 0..40, Registers::default, set_up, move |harness: Harness<Registers>| async move {
             let leader = harness.one_leader().await;
             harness.sleep(SECOND).await;
             harness.cluster.disk(leader).set_stuck_until(Some(harness.now() + SECOND * 20));
@@ -104,8 +97,7 @@ fn replace_leader_with_stuck_disk(tail_bytes_max: usize, wait_min: Duration, wai
             assert!(outage >= wait_min, "{outage:?}");
             assert!(outage <= wait_max + HEARTBEAT_INTERVAL + ROUND_TRIPS, "{outage:?}");
             harness.sleep(SECOND * 21).await;
-        },
-    );
+        });
     let begun: u64 = reports.iter().map(|report| report.counts.transfers.by_sick_disks).sum();
     assert_eq!(begun, reports.len() as u64);
 }
@@ -126,5 +118,5 @@ fn disk_that_hangs_for_two_seconds_causes_no_election() {
         }
         assert_eq!(harness.cluster.status(leader).unwrap().term, term);
     };
-    run(3, 0..10, Registers::default, |_, _| {}, scenario);
+    run(3, 0..10, Registers::default, unchanged, scenario);
 }

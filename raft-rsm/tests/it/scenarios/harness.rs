@@ -35,6 +35,9 @@ struct State {
 /// A proposal. It contains the answer as soon as the node has given one.
 pub(super) struct Proposal<T>(Arc<Mutex<Option<Result<T, ProposeError>>>>);
 
+/// Leaves the settings of a node as they are.
+pub(super) fn unchanged(_: u64, _: &mut NodeSetup) {}
+
 /// Runs a scenario with each of its [seeds](test_support::seeds), on `nodes` nodes and a reliable network. Returns a report for
 /// each seed.
 pub(super) fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(

@@ -9,7 +9,7 @@ use raft_sim::NodeSetup;
 use raft_sim::disk::Speed;
 use raft_sim::event::Site;
 
-use super::harness::{Harness, MS, SECOND, run};
+use super::harness::{Harness, MS, SECOND, run, unchanged};
 use super::ledger::Ledger;
 
 const PREFERRED: NodeId = NodeId(3);
@@ -90,41 +90,30 @@ impl Harness<Ledger> {
 
 #[test]
 fn work_ends_and_moves_on_however_a_leadership_ends() {
-    run(
-        5,
-        0..2,
-        Ledger::default,
-        |_, _| (),
-        |harness| async move {
-            let workers = Workers::start(&harness);
-            let cluster = &harness.cluster;
-            let (mut id, mut leadership) = workers.only(&harness).await;
-            for end in ["transfer", "shutdown", "crash", "cut", "removal"] {
-                let replica = cluster.replica(id).unwrap();
-                match end {
-                    "transfer" => drop(replica.transfer_leadership(None).await.unwrap()),
-                    "shutdown" => cluster.stop(id).await,
-                    "crash" => harness.crash(id),
-                    "cut" => harness.cut(id),
-                    _ => {
-                        drop(replica.change_membership(MembershipChange::Remove(id)).await.unwrap())
-                    }
-                }
-                let (next, later) = workers.only(&harness).await;
-                assert!(
-                    next != id && later.fencing_number() > leadership.fencing_number(),
-                    "{end}"
-                );
-                assert_eq!(leadership.confirm().await, Err(ConfirmError::Ended), "{end}");
-                harness.connect_all();
-                cluster.start_all();
-                harness.sleep(2 * SECOND).await;
-                id = next;
-                leadership = later;
+    run(5, 0..2, Ledger::default, unchanged, |harness| async move {
+        let workers = Workers::start(&harness);
+        let cluster = &harness.cluster;
+        let (mut id, mut leadership) = workers.only(&harness).await;
+        for end in ["transfer", "shutdown", "crash", "cut", "removal"] {
+            let replica = cluster.replica(id).unwrap();
+            match end {
+                "transfer" => drop(replica.transfer_leadership(None).await.unwrap()),
+                "shutdown" => cluster.stop(id).await,
+                "crash" => harness.crash(id),
+                "cut" => harness.cut(id),
+                _ => drop(replica.change_membership(MembershipChange::Remove(id)).await.unwrap()),
             }
-            assert_eq!(cluster.inspect(id, |ledger| ledger.numbers().len()), Some(6));
-        },
-    );
+            let (next, later) = workers.only(&harness).await;
+            assert!(next != id && later.fencing_number() > leadership.fencing_number(), "{end}");
+            assert_eq!(leadership.confirm().await, Err(ConfirmError::Ended), "{end}");
+            harness.connect_all();
+            cluster.start_all();
+            harness.sleep(2 * SECOND).await;
+            id = next;
+            leadership = later;
+        }
+        assert_eq!(cluster.inspect(id, |ledger| ledger.numbers().len()), Some(6));
+    });
 }
 
 #[test]

@@ -11,7 +11,7 @@ use raft_rsm::{Context, SnapshotView, StateMachine};
 use raft_sim::network::Conditions;
 use raft_sim::{NodeSetup, Report};
 
-use super::harness::{Harness, MS, Proposal, SECOND, run};
+use super::harness::{Harness, MS, Proposal, SECOND, run, unchanged};
 
 /// The longest time that a commit is allowed to take.
 const COMMIT_WITHIN: Duration = Duration::from_secs(10);
@@ -94,7 +94,7 @@ pub(super) fn raft<F: Future<Output = ()> + Send + 'static>(
     seeds: Range<u64>,
     scenario: impl Fn(Harness<Ledger>) -> F,
 ) -> Vec<Report> {
-    raft_with(nodes, seeds, |_, _| {}, scenario)
+    raft_with(nodes, seeds, unchanged, scenario)
 }
 
 /// Like [`raft`], with changed settings.
@@ -129,6 +129,13 @@ impl Harness<Ledger> {
     /// same position. Returns this position.
     pub(super) async fn commit(&self, copies: usize) -> usize {
         self.commit_command((self.fresh(), Vec::new()), copies, Retry::Yes).await
+    }
+
+    /// Commits `count` new commands, one after the other.
+    pub(super) async fn commit_many(&self, count: usize, copies: usize) {
+        for _ in 0..count {
+            self.commit(copies).await;
+        }
     }
 
     /// Like `commit`, but the first leader that accepts the command must commit it.

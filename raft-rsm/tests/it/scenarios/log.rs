@@ -159,9 +159,7 @@ fn backup_over_fifty_entries_takes_few_messages() {
         harness.cut_all(&[first, follower]);
 
         [a, b, c].into_iter().for_each(|id| harness.connect(id));
-        for _ in 0..50 {
-            harness.commit(3).await;
-        }
+        harness.commit_many(50, 3).await;
         let second = harness.one_leader().await;
         let other = if second == a { b } else { a };
         harness.cut(other);
@@ -171,9 +169,7 @@ fn backup_over_fifty_entries_takes_few_messages() {
         harness.cut_all(&harness.ids());
         [first, follower, other].into_iter().for_each(|id| harness.connect(id));
         few_messages_bring_back(&harness, follower).await;
-        for _ in 0..50 {
-            harness.commit(3).await;
-        }
+        harness.commit_many(50, 3).await;
         harness.connect_all();
         few_messages_bring_back(&harness, second).await;
         harness.commit(5).await;

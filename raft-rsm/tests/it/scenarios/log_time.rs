@@ -9,10 +9,9 @@ use raft_rsm::raft_core::{LogIndex, NodeId};
 use raft_rsm::{Context, SnapshotView, StateMachine};
 use raft_sim::NodeSetup;
 use raft_sim::event::Crash;
-use raft_sim::runtime::Clock;
 use test_support::short_or_long;
 
-use super::harness::{Harness, MS, SECOND, run};
+use super::harness::{Harness, MS, SECOND, run, unchanged};
 
 /// Alarms that go off at a given log time.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -64,10 +63,7 @@ impl StateMachine for Alarms {
 
 /// Clocks that differ by up to 10 %, and frequent snapshots.
 fn set_up(seed: u64, setup: &mut NodeSetup) {
-    let drifts_ppm = [0, 50_000, -50_000, 500, -500];
-    let id = setup.options.core.id.0;
-    let drift_ppm = drifts_ppm[usize::try_from((seed + id) % 5).unwrap()];
-    setup.clock = Clock { origin: SECOND * u32::try_from(id * 1000).unwrap(), drift_ppm };
+    super::pauses::set_up(seed, setup);
     setup.options.snapshot_log_bytes = 2000;
     setup.options.core.limits.kept_bytes_max = 500;
 }
@@ -189,24 +185,18 @@ fn log_time_stands_still_without_leader() {
 
 #[test]
 fn log_time_skips_outage_after_quiet_time() {
-    run(
-        3,
-        0..5,
-        Alarms::default,
-        |_, _| {},
-        |harness| async move {
-            let leader = harness.one_leader().await;
-            let mut alarms = Stopwatches::default();
-            alarms.set(&harness, leader, 30 * SECOND);
-            harness.sleep(4 * SECOND).await;
-            harness.cut_all(&harness.ids());
-            harness.sleep(60 * SECOND).await;
-            harness.connect_all();
-            harness.sleep(40 * SECOND).await;
-            let late = alarms.lateness(&harness)[&0];
-            assert!((59 * SECOND..63 * SECOND).contains(&late), "late by {late:?}");
-        },
-    );
+    run(3, 0..5, Alarms::default, unchanged, |harness| async move {
+        let leader = harness.one_leader().await;
+        let mut alarms = Stopwatches::default();
+        alarms.set(&harness, leader, 30 * SECOND);
+        harness.sleep(4 * SECOND).await;
+        harness.cut_all(&harness.ids());
+        harness.sleep(60 * SECOND).await;
+        harness.connect_all();
+        harness.sleep(40 * SECOND).await;
+        let late = alarms.lateness(&harness)[&0];
+        assert!((59 * SECOND..63 * SECOND).contains(&late), "late by {late:?}");
+    });
 }
 
 /// The virtual times before which the alarms must not go off, by the numbers of the alarms.
@@ -260,58 +250,49 @@ async fn next_leader(harness: &Harness<Alarms>, leaderless: &mut Duration) -> No
 fn change_leaders(nodes: usize, change: Change, loss_first: Duration, loss_each: Duration) {
     let tenures = [300 * MS, SECOND, 2500 * MS];
     for (seed, tenure) in (0..short_or_long(3, 6)).zip(tenures.into_iter().cycle()) {
-        run(
-            nodes,
-            seed..seed + 1,
-            Alarms::default,
-            |_, _| {},
-            |harness| async move {
-                let mut leader = harness.one_leader().await;
-                let mut alarms = Stopwatches::default();
-                alarms.set(&harness, leader, 12 * SECOND);
-                let mut late_max = loss_first;
-                let mut down = Vec::new();
-                let late = loop {
-                    harness.sleep(tenure - 150 * MS).await;
-                    down.drain(..).for_each(|id| harness.start(id));
-                    harness.sleep(150 * MS).await;
-                    if let Some(late) = alarms.lateness(&harness).remove(&0) {
-                        break late;
+        run(nodes, seed..seed + 1, Alarms::default, unchanged, |harness| async move {
+            let mut leader = harness.one_leader().await;
+            let mut alarms = Stopwatches::default();
+            alarms.set(&harness, leader, 12 * SECOND);
+            let mut late_max = loss_first;
+            let mut down = Vec::new();
+            let late = loop {
+                harness.sleep(tenure - 150 * MS).await;
+                down.drain(..).for_each(|id| harness.start(id));
+                harness.sleep(150 * MS).await;
+                if let Some(late) = alarms.lateness(&harness).remove(&0) {
+                    break late;
+                }
+                let late = harness.now().saturating_sub(alarms.0[0]);
+                if late > late_max {
+                    break late;
+                }
+                match change {
+                    Change::Transfer => {
+                        let replica = harness.cluster.replica(leader).unwrap();
+                        replica.transfer_leadership(Some(harness.after(leader, 1))).await.unwrap();
                     }
-                    let late = harness.now().saturating_sub(alarms.0[0]);
-                    if late > late_max {
-                        break late;
+                    Change::Kill => {
+                        harness.cluster.crash(leader, Crash::Killed);
+                        down.push(leader);
                     }
-                    match change {
-                        Change::Transfer => {
-                            let replica = harness.cluster.replica(leader).unwrap();
-                            replica
-                                .transfer_leadership(Some(harness.after(leader, 1)))
-                                .await
-                                .unwrap();
-                        }
-                        Change::Kill => {
-                            harness.cluster.crash(leader, Crash::Killed);
-                            down.push(leader);
-                        }
-                        Change::KillAll => {
-                            harness.crash_all(&harness.ids());
-                            harness.cluster.start_all();
-                        }
+                    Change::KillAll => {
+                        harness.crash_all(&harness.ids());
+                        harness.cluster.start_all();
                     }
-                    leader = next_leader(&harness, &mut late_max).await;
-                    late_max += loss_each;
-                    if seed % 2 == 1 {
-                        alarms.set(
-                            &harness,
-                            leader,
-                            harness.draw(|random| random.duration(&(MS..SECOND))),
-                        );
-                    }
-                };
-                assert!(late <= late_max, "{change:?} each {tenure:?}: late by {late:?}");
-            },
-        );
+                }
+                leader = next_leader(&harness, &mut late_max).await;
+                late_max += loss_each;
+                if seed % 2 == 1 {
+                    alarms.set(
+                        &harness,
+                        leader,
+                        harness.draw(|random| random.duration(&(MS..SECOND))),
+                    );
+                }
+            };
+            assert!(late <= late_max, "{change:?} each {tenure:?}: late by {late:?}");
+        });
     }
 }
 

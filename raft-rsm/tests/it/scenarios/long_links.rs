@@ -12,7 +12,7 @@ use raft_sim::event::Site;
 use raft_sim::network::{Conditions, Delay, Passage};
 use raft_sim::registers::{Registers, Write};
 
-use super::harness::{Harness, MS, run};
+use super::harness::{Harness, MS, run, unchanged};
 
 const MICRO: Duration = Duration::from_micros(1);
 
@@ -85,7 +85,7 @@ fn read_waits_a_tenth_of_a_round_trip_for_its_round() {
                 assert!(mean < least + round_trip / 10, "{mean:?} for {trips} of {round_trip:?}");
             }
         };
-        run(3, seed..seed + 1, Registers::default, |_, _| {}, scenario);
+        run(3, seed..seed + 1, Registers::default, unchanged, scenario);
     }
 }
 
@@ -102,7 +102,7 @@ fn reads_on_a_fast_link_share_one_round_in_each_round_trip() {
         let rounds = (packets() - before) / 4;
         assert!((round_trips / 2..=round_trips + 1).contains(&rounds), "{rounds}, {round_trips}");
     };
-    run(3, 0..1, Registers::default, |_, _| {}, scenario);
+    run(3, 0..1, Registers::default, unchanged, scenario);
 }
 
 /// A message for each command would use up `inflight_messages_max` early in each round trip.

@@ -12,7 +12,7 @@ use super::harness::{Harness, MS, SECOND};
 use super::ledger::{Ledger, raft_with};
 
 /// The clocks differ by up to 10 %, and start at different times.
-fn set_up(seed: u64, setup: &mut NodeSetup) {
+pub(super) fn set_up(seed: u64, setup: &mut NodeSetup) {
     let drifts_ppm = [0, 50_000, -50_000, 500, -500];
     let id = setup.options.core.id.0;
     let drift_ppm = drifts_ppm[usize::try_from((seed + id) % 5).unwrap()];

@@ -108,6 +108,11 @@ async fn install(harness: Harness<Ledger>, fault: Fault) {
     }
 }
 
+async fn install_unreliably(harness: Harness<Ledger>, fault: Fault) {
+    harness.set_conditions(unreliable());
+    install(harness, fault).await;
+}
+
 fn assert_installed(reports: &[Report]) {
     for report in reports {
         assert!(report.counts.snapshots_installed > 0, "no snapshot was installed");
@@ -182,11 +187,7 @@ fn snapshot_install_restores_partitioned_node() {
 
 #[test]
 fn snapshot_install_unreliable_restores_partitioned_node() {
-    let reports = snapshots(0..5, |harness| async move {
-        harness.set_conditions(unreliable());
-        install(harness, Fault::Cut).await;
-    });
-    assert_installed(&reports);
+    assert_installed(&snapshots(0..5, |harness| install_unreliably(harness, Fault::Cut)));
 }
 
 #[test]
@@ -196,11 +197,7 @@ fn snapshot_install_crash_restores_crashed_node() {
 
 #[test]
 fn snapshot_install_unreliable_crash_restores_crashed_node() {
-    let reports = snapshots(0..5, |harness| async move {
-        harness.set_conditions(unreliable());
-        install(harness, Fault::Crash).await;
-    });
-    assert_installed(&reports);
+    assert_installed(&snapshots(0..5, |harness| install_unreliably(harness, Fault::Crash)));
 }
 
 async fn crash_and_start_all(harness: &Harness<Ledger>) {
@@ -215,9 +212,7 @@ fn snapshot_all_crash_loses_nothing() {
         harness.set_conditions(unreliable());
         harness.commit(3).await;
         for _ in 0..5 {
-            for _ in 0..some_commands(&harness) {
-                harness.commit(3).await;
-            }
+            harness.commit_many(some_commands(&harness), 3).await;
             let before = harness.commit(3).await;
             crash_and_start_all(&harness).await;
             let after = harness.commit(3).await;
@@ -230,9 +225,7 @@ fn snapshot_all_crash_loses_nothing() {
 fn snapshot_init_restores_state_after_crash() {
     snapshots(0..5, |harness| async move {
         harness.set_conditions(unreliable());
-        for _ in 0..12 {
-            harness.commit(3).await;
-        }
+        harness.commit_many(12, 3).await;
         for commands in [13, 14] {
             crash_and_start_all(&harness).await;
             // If the leader is slow, a command is proposed twice and can be applied twice. The
@@ -380,9 +373,7 @@ async fn late_snapshot(harness: Harness<Ledger>, late: Arc<AtomicUsize>) {
     let leader = harness.one_leader().await;
     let victim = harness.after(leader, 1);
     harness.cut(victim);
-    for _ in 0..20 {
-        harness.commit(2).await;
-    }
+    harness.commit_many(20, 2).await;
     for id in harness.others(&[victim]) {
         harness.cluster.replica(id).unwrap().snapshot().await.unwrap();
     }

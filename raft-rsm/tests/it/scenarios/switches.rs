@@ -30,9 +30,7 @@ fn mixed_pre_vote_settings_elect_leader_despite_term_gap() {
             let behind = harness.after(leader, 1);
             let ahead = harness.after(leader, 2);
             harness.cut(behind);
-            for _ in 0..3 {
-                harness.commit(2).await;
-            }
+            harness.commit_many(3, 2).await;
             // Without PreVote, the isolated node raises its term again and again in this time.
             harness.sleep(5 * SECOND).await;
             harness.cut(leader);

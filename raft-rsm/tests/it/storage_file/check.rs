@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::executor::block_on;
 use raft_rsm::raft_core::{
-    Configuration, Entry, EntryId, LogIndex, NodeId, SnapshotMeta, Term, Write, WriteId,
+    Configuration, Entry, EntryId, LogIndex, NodeId, SnapshotMeta, Term, Write,
 };
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
@@ -19,7 +19,7 @@ use test_cluster::{Command, Counter};
 
 use crate::storage_disk::TestDisk;
 use crate::storage_repair::{Peer, peer_of};
-use crate::storage_stand::{self, InlineRuntime};
+use crate::storage_stand::{self, InlineRuntime, write_of};
 
 fn options(dir: &Path) -> FileStorageOptions {
     let options = FileStorageOptions::new(dir, ClusterId(7), NodeId(1));
@@ -31,8 +31,7 @@ fn id(index: u64) -> EntryId {
 }
 
 pub(crate) fn append(index: u64) -> Write {
-    let entries = vec![Entry::command(id(index), vec![7; 60])].into();
-    Write { id: WriteId(0), reset: None, compact: None, entries, hard_state: None }
+    write_of(vec![Entry::command(id(index), vec![7; 60])])
 }
 
 fn members() -> Configuration {
@@ -56,11 +55,8 @@ struct Node {
 impl Node {
     fn new(has_snapshot: bool) -> Node {
         let root = tempfile::tempdir().unwrap();
-        let options = options(&root.path().join("data"));
-        let runtime = InlineRuntime::default();
-        let storage =
-            FileStorage::create(options, members(), Arc::new(StdFileSystem), Arc::new(runtime));
-        let node = Node { storage: block_on(storage).unwrap(), root };
+        let storage = storage_stand::create_files(options(&root.path().join("data")), members());
+        let node = Node { storage: storage.unwrap(), root };
         (1..=9).for_each(|index| node.append(index));
         if has_snapshot {
             block_on(node.storage.write(snapshot(&node.storage, 2))).unwrap();

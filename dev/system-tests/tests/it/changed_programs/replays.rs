@@ -5,7 +5,7 @@ use std::fs;
 use raft_rsm::storage::Inspection;
 use raft_rsm::{StopReason, block_on};
 use test_cluster::{Kind, assert_fails};
-use test_support::eventually;
+use test_support::{assert_matches, eventually};
 
 use super::ledger::Program::{self, First, Panicking, Reworded, Stricter, Unordered};
 use super::ledger::{LARGE, Ledger, Phase, moved};
@@ -188,10 +188,7 @@ fn moved_variant_in_the_snapshot_is_refused() {
         let node = block_on(site.serve_options(1).serve(changed())).unwrap();
         eventually("the stop", || (!node.status().running).then_some(()));
         let reason = block_on(node.stopped());
-        assert!(
-            matches!(&reason, StopReason::Unreadable { problem } if problem.contains(MOVED)),
-            "{reason}"
-        );
+        assert_matches!(&reason, StopReason::Unreadable { problem } if problem.contains(MOVED));
         block_on(node.shutdown());
     }
     site.run(&[1], First);

@@ -3,7 +3,7 @@
 use raft_rsm::storage::Inspection;
 use raft_rsm::{Consistency, Options, StopReason, block_on, with_causes};
 use test_cluster::Kind;
-use test_support::eventually;
+use test_support::{assert_matches, eventually};
 
 use super::ledger::{Ledger, Phase, Program};
 
@@ -107,8 +107,7 @@ impl Steps for Site {
         if self.kind() == Kind::Hosts {
             eventually("the stop", || self.problem(id).contains("has diverged").then_some(()));
         } else {
-            let reason = self.stop_reason(id);
-            assert!(matches!(reason, StopReason::Diverged { .. }), "{reason}");
+            assert_matches!(self.stop_reason(id), StopReason::Diverged { .. });
         }
     }
 

@@ -9,6 +9,7 @@ use raft_rsm::storage::{FileStorageOptions, Inspection, Recovery};
 use raft_rsm::transport::{Connector, TransportFactory};
 use raft_rsm::{Begin, Client, Cluster, NodeId, Options, Raft, ServeError, ServeOptions, block_on};
 use test_cluster::patient_client;
+use test_support::assert_matches;
 
 use super::hub::{Fault, Hub};
 use super::pipes::Pipes;
@@ -137,10 +138,7 @@ fn settings_that_cannot_work_are_refused_by_name() {
     for (name, change) in cases {
         let mut site = stopped(members(3), move |_, options| change(options));
         let error = site.try_start(1).unwrap_err();
-        assert!(
-            matches!(error, ServeError::Unsupported { feature, .. } if feature == name),
-            "{error}"
-        );
+        assert_matches!(error, ServeError::Unsupported { feature, .. } if feature == name);
         assert_eq!(fs::read_dir(site.path(1)).unwrap().count(), 0);
     }
 }

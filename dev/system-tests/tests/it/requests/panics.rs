@@ -12,7 +12,7 @@ use raft_rsm::{
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use test_cluster::{Elections, Kind, Site, on_each_kind, snapshots_of};
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, assert_contains, eventually};
 
 /// A command or a query that names the function in which the machine panics.
 #[derive(Copy, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -157,7 +157,7 @@ impl Database<In, Echo> for Fragile {
 #[track_caller]
 fn assert_planted<T>(result: Result<T, impl Display>, place: In) {
     let text = result.err().expect("the request has succeeded").to_string();
-    assert!(text.contains(&format!("panicked: planted in {place:?}")), "{text}");
+    assert_contains(&text, &[&format!("panicked: planted in {place:?}")]);
 }
 
 /// Checks that all replicas run, and that they have counted this many failures together. So no request was
@@ -211,9 +211,9 @@ fn subscription_ends_with_an_error(kind: Kind) {
 fn result_that_cannot_be_serialized_is_an_error(kind: Kind) {
     let site = Site::<Fragile>::stable(kind, 3);
     let of_query = block_on(site.client.query(&In::Result)).unwrap_err();
-    assert!(of_query.to_string().contains("cannot be serialized"), "{of_query}");
+    assert_contains(&of_query, &["cannot be serialized"]);
     let of_command = block_on(site.client.session().propose(&In::Result)).unwrap_err();
-    assert!(of_command.to_string().contains("has carried out"), "{of_command}");
+    assert_contains(&of_command, &["has carried out"]);
     assert!(of_command.may_take_effect());
     assert_unharmed(&site, 2);
 }
@@ -240,8 +240,7 @@ fn corrected_program_gets_past_a_panic_in_apply(kind: Kind) {
     let mut site = Site::<Fragile>::stable(kind, 3);
     let leader = site.leader().clone();
     assert!(block_on(leader.propose_once(b"name", In::Apply)).is_err());
-    let reason = block_on(leader.stopped()).to_string();
-    assert!(reason.contains("at entry") && reason.contains("planted in Apply"), "{reason}");
+    assert_contains(&block_on(leader.stopped()), &["at entry", "planted in Apply"]);
     site.set_machine(|_| Fragile::Corrected).set_elections(Elections::Normal);
     (1..=3).for_each(|id| site.restart(id));
     assert_eq!(block_on(site.client.propose_once(b"name", &In::Apply)), Ok(Echo(In::Apply)));

@@ -3,7 +3,7 @@
 use raft_rsm::raft_core::Member;
 use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, ProposeError, Raft, block_on};
 use test_cluster::{Elections, Kind, Site};
-use test_support::eventually;
+use test_support::{assert_matches, eventually};
 
 use crate::hosts::Sum;
 
@@ -23,8 +23,7 @@ fn member(site: &Site<Sum>, id: u64) -> Member {
 
 #[track_caller]
 fn assert_refuses_commands(node: &Raft<Sum>) {
-    let refused = block_on(node.forwarding().propose(1));
-    assert!(matches!(refused, Err(ProposeError::NotAdmitted { .. })), "{refused:?}");
+    assert_matches!(block_on(node.forwarding().propose(1)), Err(ProposeError::NotAdmitted { .. }));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_rsm::raft_core::Member;
 use raft_rsm::{Incarnation, MembershipChange, NodeId, block_on};
 use test_cluster::{Kind, Site};
-use test_support::eventually;
+use test_support::wait_until;
 
 use crate::hosts::Sum;
 
@@ -24,9 +24,7 @@ fn leader_does_not_wait_for_the_lost_incarnation() {
     let change = MembershipChange::AddVoter(lost.clone());
     let asked = leader.clone();
     let first_return = thread::spawn(move || block_on(asked.change_membership(change)));
-    eventually("the learner", || {
-        leader.status().configuration.learners().contains(&lost).then_some(())
-    });
+    wait_until("the learner", || leader.status().configuration.learners().contains(&lost));
 
     site.start(id);
     site.wait_for_voters(&[id]);

@@ -16,6 +16,13 @@ pub(super) fn certificate(uri: &str) -> CertificateParams {
     params
 }
 
+/// Like [`certificate`], with a serial number that a list can revoke.
+pub(super) fn numbered(uri: &str, serial: u64) -> CertificateParams {
+    let mut params = certificate(uri);
+    params.serial_number = Some(serial.into());
+    params
+}
+
 /// Lets a certificate expire this many seconds from now.
 pub(super) fn expiring(mut params: CertificateParams, seconds: i64) -> CertificateParams {
     let end = UNIX_EPOCH.elapsed().unwrap().as_secs().saturating_add_signed(seconds);

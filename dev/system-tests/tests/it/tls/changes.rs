@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use raft_rsm::{NodeId, block_on};
 use test_support::wait_until;
 
-use super::authority::{Authority, certificate, expiring};
+use super::authority::{Authority, certificate, expiring, numbered};
 use super::load::Load;
 use super::secured::Secured;
 use crate::sockets::{Sockets, on_both_transports};
@@ -85,8 +85,7 @@ fn move_from_plain_under_load_fails_no_request(sockets: Sockets) {
 
 fn revocation_ends_connection_of_client(sockets: Sockets) {
     let site = Secured::new(sockets, 1, 1);
-    let mut stolen = certificate("raft://test/write/carol");
-    stolen.serial_number = Some(7.into());
+    let stolen = numbered("raft://test/write/carol", 7);
     let client = site.client(site.tls_with("carol", &stolen));
     block_on(client.query(&())).unwrap();
     site.authority.revoke(&site.folder("node/1"), 7);
@@ -99,9 +98,7 @@ fn revocation_ends_connection_of_client(sockets: Sockets) {
 
 fn revocation_ends_connections_of_node(sockets: Sockets) {
     let mut site = Secured::new(sockets, 2, 3);
-    let mut stolen = certificate("raft://test/node/3");
-    stolen.serial_number = Some(7.into());
-    site.start_with(3, site.tls_with("node/3", &stolen));
+    site.start_with(3, site.tls_with("node/3", &numbered("raft://test/node/3", 7)));
     wait_until("node 3 takes part", || site.nodes[&3].status().applied.0 > 0);
     for folder in ["node/1", "node/2"] {
         site.authority.revoke(&site.folder(folder), 7);
@@ -128,10 +125,12 @@ fn expiry_ends_connection_and_resumption(sockets: Sockets) {
 
 fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
     let site = Secured::new(sockets, 1, 1);
+    let wait_for_error = |problem: &str| {
+        let has_problem = |error: String| error.contains(problem);
+        wait_until(problem, || site.status(1).reload_error.is_some_and(has_problem));
+    };
     fs::write(site.folder("node/1").join("tls.key"), "").unwrap();
-    wait_until("the error", || {
-        site.status(1).reload_error.is_some_and(|error| error.contains("tls.key"))
-    });
+    wait_for_error("tls.key");
     site.serves();
 
     let mut nameless = certificate("raft://test/node/1");
@@ -143,9 +142,7 @@ fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
         (certificate("raft://test/node/2"), "of node 2"),
     ] {
         site.tls_with("node/1", &bad);
-        wait_until(problem, || {
-            site.status(1).reload_error.is_some_and(|error| error.contains(problem))
-        });
+        wait_for_error(problem);
         site.serves();
     }
 

@@ -13,9 +13,9 @@ use raft_rsm::{LogIndex, NodeId, Transport};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use test_support::{TIME_LIMIT, wait_until};
+use test_support::{TIME_LIMIT, assert_contains, wait_until};
 
-use super::authority::certificate;
+use super::authority::{certificate, numbered};
 use super::secured::Secured;
 use crate::sockets::{Sockets, on_both_transports};
 use crate::transport_tcp::options;
@@ -73,9 +73,7 @@ fn connect(
 /// A client with a stolen certificate may ignore the node's request to close the connection.
 fn node_cuts_off_revoked_client_that_stays(sockets: Sockets) {
     let site = Secured::new(sockets, 1, 1);
-    let mut stolen = certificate("raft://test/write");
-    stolen.serial_number = Some(7.into());
-    site.tls_with("stolen", &stolen);
+    site.tls_with("stolen", &numbered("raft://test/write", 7));
     let mut stream = connect(&site, Some("stolen")).unwrap();
     site.authority.revoke(&site.folder("node/1"), 7);
     wait_until("the reload", || site.status(1).reloads > 0);
@@ -103,8 +101,7 @@ fn certificate_marked_as_authority_is_refused(sockets: Sockets) {
     let mut marked = certificate("raft://test/write");
     marked.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     site.authority.issue(&site.folder("marked"), &marked);
-    let error = Tls::open(site.folder("marked")).unwrap_err().to_string();
-    assert!(error.contains("lacks CA:FALSE"), "{error}");
+    assert_contains(&Tls::open(site.folder("marked")).unwrap_err(), &["lacks CA:FALSE"]);
     assert!(connect(&site, Some("marked")).is_err());
     site.has_refused("authority", "is marked as an authority");
     site.serves();

@@ -6,7 +6,7 @@ use std::{fs, io};
 use raft_rsm::transport::Tls;
 use raft_rsm::{NodeId, block_on};
 
-use super::authority::{Authority, certificate, generate_key};
+use super::authority::{Authority, certificate, generate_key, numbered};
 use super::secured::Secured;
 use crate::sockets::Sockets;
 
@@ -54,9 +54,7 @@ fn revocation_applies_after(break_key: fn(PathBuf) -> io::Result<()>) {
     let mut site = Secured::new(Sockets::Std, 0, 1);
     let tls = site.tls("node/1");
     site.start_with(1, tls.clone());
-    let mut stolen = certificate("raft://test/write");
-    stolen.serial_number = Some(7.into());
-    let client = site.client(site.tls_with("stolen", &stolen));
+    let client = site.client(site.tls_with("stolen", &numbered("raft://test/write", 7)));
     break_key(site.folder("node/1").join("tls.key")).unwrap();
     site.authority.revoke(&site.folder("node/1"), 7);
     assert!(tls.reload().unwrap_err().to_string().contains("tls.key"));

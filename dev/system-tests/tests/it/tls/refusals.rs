@@ -9,7 +9,7 @@ use raft_rsm::transport::Tls;
 use raft_rsm::{
     Access, Client, ClientError, LogIndex, MembershipChange, NodeId, Principal, block_on,
 };
-use test_support::{TIME_LIMIT, wait_until};
+use test_support::{TIME_LIMIT, assert_matches, wait_until};
 
 use super::authority::{Authority, certificate, expiring};
 use super::load::Load;
@@ -51,10 +51,7 @@ fn not_admitted<T: std::fmt::Debug>(
     line: &str,
 ) {
     let error = block_on(request).unwrap_err();
-    assert!(
-        matches!(&error, ClientError::NotAdmitted { reason } if reason.contains(line)),
-        "{error}"
-    );
+    assert_matches!(&error, ClientError::NotAdmitted { reason } if reason.contains(line));
 }
 
 fn plain_client_is_refused(sockets: Sockets) {
@@ -125,21 +122,13 @@ fn impostor_is_refused(sockets: Sockets, uri: &str, cause: &str, line: &str) {
 }
 
 fn node_with_certificate_of_another_node_is_refused(sockets: Sockets) {
-    impostor_is_refused(
-        sockets,
-        "raft://test/node/2",
-        "identity",
-        "node 3 has the certificate of node 2",
-    );
+    let line = "node 3 has the certificate of node 2";
+    impostor_is_refused(sockets, "raft://test/node/2", "identity", line);
 }
 
 fn node_with_certificate_of_a_client_is_refused(sockets: Sockets) {
-    impostor_is_refused(
-        sockets,
-        "raft://test/operator/3",
-        "identity",
-        "node 3 has the certificate of the client",
-    );
+    let line = "node 3 has the certificate of the client";
+    impostor_is_refused(sockets, "raft://test/operator/3", "identity", line);
 }
 
 fn node_with_certificate_of_another_cluster_is_refused(sockets: Sockets) {
@@ -162,12 +151,8 @@ fn third_node_is_refused(
 }
 
 fn node_without_tls_is_refused(sockets: Sockets) {
-    third_node_is_refused(
-        Secured::new(sockets, 2, 3),
-        None,
-        "plain",
-        ["this node requires TLS"; 2],
-    );
+    let site = Secured::new(sockets, 2, 3);
+    third_node_is_refused(site, None, "plain", ["this node requires TLS"; 2]);
 }
 
 fn node_with_expired_certificate_is_refused(sockets: Sockets) {

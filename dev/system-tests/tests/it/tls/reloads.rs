@@ -11,7 +11,7 @@ use rcgen::{
 };
 use test_support::wait_until;
 
-use super::authority::{Authority, certificate, expiring};
+use super::authority::{Authority, certificate, expiring, numbered};
 use super::secured::Secured;
 use crate::logs::has_line;
 use crate::sockets::Sockets;
@@ -25,12 +25,6 @@ struct Node {
     tls: Tls,
     dir: PathBuf,
     stolen: Tls,
-}
-
-fn numbered(uri: &str, serial: u64) -> CertificateParams {
-    let mut params = certificate(uri);
-    params.serial_number = Some(serial.into());
-    params
 }
 
 fn own() -> CertificateParams {
@@ -56,6 +50,17 @@ impl Node {
         self.write("ca.crl", &self.site.authority.list(serials));
     }
 
+    fn revoke_and_reload(&self, serials: &[u64]) {
+        self.revoke(serials);
+        self.tls.reload().unwrap();
+    }
+
+    /// Adds an authority to the trusted ones, and reloads the files.
+    fn trust_too(&self, authority_pem: &str) {
+        self.write("ca.crt", &(self.site.authority.0.pem() + authority_pem));
+        self.tls.reload().unwrap();
+    }
+
     #[track_caller]
     fn refuses(&self, file: &str, problem: &str) {
         let error = self.tls.reload().unwrap_err().to_string();
@@ -76,8 +81,7 @@ impl Node {
 #[test]
 fn bad_list_leaves_earlier_list_in_use() {
     let node = Node::start(&own());
-    node.revoke(&[STOLEN_SERIAL]);
-    node.tls.reload().unwrap();
+    node.revoke_and_reload(&[STOLEN_SERIAL]);
     for (list, problem) in [
         (Authority::new("first").list(&[]), "is not signed by the trusted authority"),
         (Authority::new("other").list(&[]), r#"instead of the list of "first""#),
@@ -97,8 +101,7 @@ fn bad_list_leaves_earlier_list_in_use() {
 fn lists_of_all_authorities_are_verified() {
     let node = Node::start(&own());
     let second = Authority::new("second");
-    node.write("ca.crt", &(node.site.authority.0.pem() + &second.0.pem()));
-    node.tls.reload().unwrap();
+    node.trust_too(&second.0.pem());
     node.write("ca.crl", &Authority::new("second").list(&[]));
     node.refuses("ca.crl", r#"the list of "second" is not signed"#);
 
@@ -111,8 +114,7 @@ fn lists_of_all_authorities_are_verified() {
 #[test]
 fn list_cannot_lock_out_authority_of_the_same_name() {
     let node = Node::start(&own());
-    node.write("ca.crt", &(node.site.authority.0.pem() + &Authority::new("first").0.pem()));
-    node.tls.reload().unwrap();
+    node.trust_too(&Authority::new("first").0.pem());
     node.revoke(&[]);
     node.refuses("ca.crl", "two authorities have the name");
 }
@@ -120,8 +122,7 @@ fn list_cannot_lock_out_authority_of_the_same_name() {
 #[test]
 fn list_that_revokes_the_node_itself_takes_effect() {
     let node = Node::start(&own());
-    node.revoke(&[OWN_SERIAL, STOLEN_SERIAL]);
-    node.tls.reload().unwrap();
+    node.revoke_and_reload(&[OWN_SERIAL, STOLEN_SERIAL]);
     node.locks_out_stolen();
     assert!(has_line(&["others will refuse this node", "node 1 is revoked"]));
     node.site.authority.issue(&node.dir, &numbered("raft://test/node/1", 2));
@@ -192,8 +193,7 @@ fn renewal_applies_beside_bad_list() {
 #[test]
 fn all_files_can_move_to_another_authority_at_once() {
     let mut node = Node::start(&own());
-    node.revoke(&[]);
-    node.tls.reload().unwrap();
+    node.revoke_and_reload(&[]);
     node.site.authority = Authority::new("first");
     node.write("ca.crt", &node.site.authority.0.pem());
     node.revoke(&[]);
@@ -205,8 +205,7 @@ fn all_files_can_move_to_another_authority_at_once() {
 #[test]
 fn missing_folder_ends_no_revocation() {
     let node = Node::start(&own());
-    node.revoke(&[STOLEN_SERIAL]);
-    node.tls.reload().unwrap();
+    node.revoke_and_reload(&[STOLEN_SERIAL]);
     fs::rename(&node.dir, node.site.folder("away")).unwrap();
     node.tls.reload().unwrap_err();
     node.locks_out_stolen();
@@ -227,8 +226,7 @@ fn early_certificate_takes_effect_when_it_becomes_valid() {
 fn client_of_a_separate_authority_renews_its_certificate() {
     let node = Node::start(&own());
     let of_clients = Authority::new("clients");
-    node.write("ca.crt", &(node.site.authority.0.pem() + &of_clients.0.pem()));
-    node.tls.reload().unwrap();
+    node.trust_too(&of_clients.0.pem());
     let dir = node.site.folder("stolen");
     let valid = certificate("raft://test/read");
     let expired = expiring(valid.clone(), -60);
@@ -245,8 +243,7 @@ fn client_of_a_separate_authority_renews_its_certificate() {
 fn refused_authorities_end_no_revocation() {
     let node = Node::start(&own());
     let next = Authority::new("next");
-    node.revoke(&[STOLEN_SERIAL]);
-    node.tls.reload().unwrap();
+    node.revoke_and_reload(&[STOLEN_SERIAL]);
     node.write("ca.crt", &next.0.pem());
     fs::remove_file(node.dir.join("ca.crl")).unwrap();
     node.refuses("ca.crt and ca.crl", "not signed by a trusted authority");
@@ -299,8 +296,7 @@ m+nq81vTsLPkxbI0ah1DsZG2LJwt93wAqG9U5BHANjClsh4vw7R8afFbKIpR4Q==
 #[test]
 fn list_of_authority_with_unsupported_key_only_warns() {
     let node = Node::start(&own());
-    node.write("ca.crt", &(node.site.authority.0.pem() + P521_AUTHORITY));
-    node.tls.reload().unwrap();
+    node.trust_too(P521_AUTHORITY);
     node.write("ca.crl", &(node.site.authority.list(&[STOLEN_SERIAL]) + P521_LIST));
     node.tls.reload().unwrap();
     node.locks_out_stolen();
@@ -324,8 +320,7 @@ fn reload_refuses_unsupported_list_of_unknown_authority() {
 #[test]
 fn dangling_link_leaves_earlier_list_in_use() {
     let node = Node::start(&own());
-    node.revoke(&[STOLEN_SERIAL]);
-    node.tls.reload().unwrap();
+    node.revoke_and_reload(&[STOLEN_SERIAL]);
     std::os::unix::fs::symlink("missing", node.dir.join("link")).unwrap();
     fs::rename(node.dir.join("link"), node.dir.join("ca.crl")).unwrap();
     node.refuses("ca.crl", "No such file");

@@ -293,18 +293,14 @@ impl IdentityCheck {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{AppendOutcome, Incarnation, Member, Term};
+    use raft_core::{AppendOutcome, Incarnation, Member};
+    use test_cluster::envelope;
 
     use super::*;
     use crate::replica::driver::fixtures::{follower, leader};
 
     fn packet_of_node_2() -> Packet {
-        let from = NodeId(2);
-        let to = NodeId(1);
-        let incarnation = Incarnation(0);
-        let term = Term(1);
-        let message = Message::TimeoutNow;
-        Packet::Raft(Envelope { from, incarnation, is_meant: true, to, term, message })
+        Packet::Raft(envelope(NodeId(2), NodeId(1), 1, Message::TimeoutNow))
     }
 
     /// Returns a node that has asked its two peers, and whose calls have failed.

@@ -78,12 +78,9 @@ impl World {
     /// Returns the chunks that were sent, without the empty ones that ask for the status.
     fn chunks(&self) -> Vec<(Duration, SnapshotChunk)> {
         let sent = lock(&self.sent);
-        let chunks = sent.iter().filter_map(|(at, packet)| match packet {
-            Packet::SnapshotChunk(chunk) if !chunk.data.is_empty() => Some((*at, chunk.clone())),
-            Packet::Raft(_)
-            | Packet::SnapshotChunk(_)
-            | Packet::SnapshotResponse(_)
-            | Packet::Checksum(_) => None,
+        let chunks = sent.iter().filter_map(|(at, packet)| {
+            let Packet::SnapshotChunk(chunk) = packet else { return None };
+            (!chunk.data.is_empty()).then(|| (*at, chunk.clone()))
         });
         chunks.collect()
     }
@@ -204,7 +201,6 @@ fn image(bytes: u64) -> Vec<u8> {
 
 /// The result of a transfer.
 struct Went {
-    outcome: TransferResult,
     took: Duration,
     world: Arc<World>,
     receiver: Receiver,
@@ -215,15 +211,15 @@ impl Went {
     fn sent(&self) -> u64 {
         self.world.chunks().len() as u64
     }
-
-    fn assert_whole(&self, bytes: u64) {
-        assert_eq!(self.outcome, TransferResult::Delivered(meta().last));
-        assert!(self.receiver.image() == image(bytes), "another image");
-    }
 }
 
-/// Transfers an image of `bytes` bytes through a network.
-fn transfer(bytes: u64, pace: Pace, network: impl FnMut(&Packet) -> Fate + Send + 'static) -> Went {
+/// Transfers an image of `bytes` bytes through a network, and checks that it has arrived whole.
+#[track_caller]
+fn transfer_whole(
+    bytes: u64,
+    pace: Pace,
+    network: impl FnMut(&Packet) -> Fate + Send + 'static,
+) -> Went {
     let world = World::new(network);
     let begin = world.now();
     let storage = storage();
@@ -250,7 +246,9 @@ fn transfer(bytes: u64, pace: Pace, network: impl FnMut(&Packet) -> Fate + Send 
     loop {
         if let Poll::Ready(outcome) = sender.poll_unpin(&mut Context::from_waker(&waker)) {
             let outcome = outcome.expect("the disk is sound");
-            return Went { outcome, took: world.now() - begin, world, receiver };
+            assert_eq!(outcome, TransferResult::Delivered(meta().last));
+            assert!(receiver.image() == image(bytes), "another image");
+            return Went { took: world.now() - begin, world, receiver };
         }
         receiver.poll();
         match world.next_packet() {
@@ -307,8 +305,7 @@ fn where_it_stands(answer: Option<SnapshotStatus>) -> (u64, Vec<u64>) {
 #[test]
 fn image_of_any_length_arrives_complete() {
     for bytes in [0, 1, 999, 1000, 1001, 8000, 8001, 50_500] {
-        let went = transfer(bytes, Pace::new(None), arrives);
-        went.assert_whole(bytes);
+        let went = transfer_whole(bytes, Pace::new(None), arrives);
         assert_eq!(went.sent(), bytes.div_ceil(CHUNK_BYTES));
     }
 }
@@ -326,8 +323,7 @@ fn only_lost_chunks_are_sent_again() {
             count.fetch_add(u64::from(is_lost), Ordering::SeqCst);
             is_lost
         });
-        let went = transfer(CHUNKS * CHUNK_BYTES, Pace::new(None), network);
-        went.assert_whole(CHUNKS * CHUNK_BYTES);
+        let went = transfer_whole(CHUNKS * CHUNK_BYTES, Pace::new(None), network);
         let lost = lost.load(Ordering::SeqCst);
         assert!(lost >= CHUNKS / each);
         assert_eq!(went.sent(), CHUNKS + lost, "one in {each} is lost");
@@ -338,17 +334,11 @@ fn only_lost_chunks_are_sent_again() {
 fn lost_answers_repeat_no_chunk() {
     for each in 2..=10 {
         let mut answers = 0_u64;
-        let went = transfer(CHUNKS * CHUNK_BYTES, Pace::new(None), move |packet| {
-            answers += u64::from(matches!(packet, Packet::SnapshotResponse(_)));
-            match packet {
-                Packet::SnapshotResponse(_) if answers.is_multiple_of(each) => Vec::new(),
-                Packet::Raft(_)
-                | Packet::SnapshotChunk(_)
-                | Packet::SnapshotResponse(_)
-                | Packet::Checksum(_) => arrives(packet),
-            }
+        let went = transfer_whole(CHUNKS * CHUNK_BYTES, Pace::new(None), move |packet| {
+            let is_answer = matches!(packet, Packet::SnapshotResponse(_));
+            answers += u64::from(is_answer);
+            if is_answer && answers.is_multiple_of(each) { Vec::new() } else { arrives(packet) }
         });
-        went.assert_whole(CHUNKS * CHUNK_BYTES);
         assert_eq!(went.sent(), CHUNKS, "one answer in {each} is lost");
     }
 }
@@ -361,8 +351,7 @@ fn lost_chunk_is_sent_again_before_its_timeout() {
         let network = losing(move |chunk| {
             chunk.offset == number * CHUNK_BYTES && std::mem::replace(&mut is_new, false)
         });
-        let went = transfer(20 * CHUNK_BYTES, Pace::new(None), network);
-        went.assert_whole(20 * CHUNK_BYTES);
+        let went = transfer_whole(20 * CHUNK_BYTES, Pace::new(None), network);
         assert_eq!(went.sent(), 21);
         assert!(went.took < 10 * DELAY, "chunk {number} holds it up for {:?}", went.took);
     }
@@ -371,7 +360,7 @@ fn lost_chunk_is_sent_again_before_its_timeout() {
 #[test]
 fn damaged_chunk_is_counted_and_sent_again() {
     let mut sent = 0_u64;
-    let went = transfer(CHUNKS * CHUNK_BYTES, Pace::new(None), move |packet| {
+    let went = transfer_whole(CHUNKS * CHUNK_BYTES, Pace::new(None), move |packet| {
         let mut packet = packet.clone();
         if let Packet::SnapshotChunk(chunk) = &mut packet
             && !chunk.data.is_empty()
@@ -391,7 +380,6 @@ fn damaged_chunk_is_counted_and_sent_again() {
         }
         vec![(DELAY, packet)]
     });
-    went.assert_whole(CHUNKS * CHUNK_BYTES);
     assert_eq!((went.receiver.chunks.damaged(), went.sent()), (8, CHUNKS + 8));
 }
 
@@ -404,7 +392,7 @@ fn image_arrives_complete_through_a_faulty_network() {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 33) % limit
         };
-        let went = transfer(CHUNKS * CHUNK_BYTES, Pace::new(None), move |packet| {
+        let went = transfer_whole(CHUNKS * CHUNK_BYTES, Pace::new(None), move |packet| {
             let copies = [0, 1, 1, 1, 1, 1, 1, 2][usize::try_from(below(8)).unwrap()];
             let copy = |_| {
                 let mut packet = packet.clone();
@@ -417,7 +405,6 @@ fn image_arrives_complete_through_a_faulty_network() {
             };
             (0..copies).map(copy).collect()
         });
-        went.assert_whole(CHUNKS * CHUNK_BYTES);
         assert!(went.sent() < 4 * CHUNKS, "seed {seed}: {} chunks", went.sent());
     }
 }
@@ -430,8 +417,7 @@ fn transfer_keeps_to_its_rate_limit() {
         sent += 1;
         sent.is_multiple_of(5)
     });
-    let went = transfer(CHUNKS * CHUNK_BYTES, Pace::new(Some(bytes_per_second)), network);
-    went.assert_whole(CHUNKS * CHUNK_BYTES);
+    let went = transfer_whole(CHUNKS * CHUNK_BYTES, Pace::new(Some(bytes_per_second)), network);
     let chunks = went.world.chunks();
     let mut within: VecDeque<Duration> = VecDeque::new();
     for (at, _) in chunks {
@@ -449,8 +435,7 @@ fn transfer_keeps_to_its_rate_limit() {
 fn transfer_survives_long_pauses_between_chunks() {
     // At this rate, one chunk is sent every 20 seconds. A receiver lets any other transfer replace this
     // one after 10 seconds without a chunk, so the sender must send empty chunks in between.
-    let went = transfer(6 * CHUNK_BYTES, Pace::new(Some(CHUNK_BYTES / 20)), arrives);
-    went.assert_whole(6 * CHUNK_BYTES);
+    let went = transfer_whole(6 * CHUNK_BYTES, Pace::new(Some(CHUNK_BYTES / 20)), arrives);
     assert!(went.took >= 100 * SECOND && went.sent() == 6);
 }
 

@@ -18,6 +18,7 @@ use crate::transport::{Inbox, Service};
 
 const IMAGE_BYTES: u64 = 100_000;
 const CHUNK_BYTES: u64 = 1000;
+const LAST: EntryId = EntryId::new(Term(1), LogIndex(7));
 
 /// Returns the immediate answer of the receiver to a chunk.
 type Answer = Box<dyn FnMut(&SnapshotChunk) -> Option<SnapshotStatus> + Send>;
@@ -53,8 +54,7 @@ fn transfer(
 ) -> (TransferResult, Duration, u64) {
     let configuration = Configuration::new([NodeId(1), NodeId(2)], []);
     let storage = Arc::new(MemoryStorage::new(configuration.clone()));
-    let last = EntryId::new(Term(1), LogIndex(7));
-    let mut image = storage.create_snapshot(SnapshotMeta { last, configuration }).unwrap();
+    let mut image = storage.create_snapshot(SnapshotMeta::new(LAST, configuration)).unwrap();
     image.write_all(&vec![7; usize::try_from(IMAGE_BYTES).unwrap()]).unwrap();
     image.finish().unwrap();
     let clock = Arc::new(Hooked::new(Arc::new(Inline::default())).forbid_tasks());
@@ -81,8 +81,8 @@ fn transfer(
     (outcome, clock.now(), receiver.chunks.load(Ordering::SeqCst))
 }
 
-fn continue_at(offset: u64) -> SnapshotStatus {
-    SnapshotStatus::Continue { reception: 1, offset, held: Vec::new() }
+fn continue_at(offset: u64, held: Vec<u64>) -> SnapshotStatus {
+    SnapshotStatus::Continue { reception: 1, offset, held }
 }
 
 /// A known fault of other implementations: a chunk that times out is sent again for ever.
@@ -101,7 +101,7 @@ fn transfer_fails_without_progress() {
     let (outcome, took, chunks) = transfer(|chunk| {
         // The receiver accepts only the first three chunks, and answers only the first four.
         let offset = (chunk.offset + CHUNK_BYTES).min(3 * CHUNK_BYTES);
-        (chunk.offset <= 3 * CHUNK_BYTES).then(|| continue_at(offset))
+        (chunk.offset <= 3 * CHUNK_BYTES).then(|| continue_at(offset, vec![]))
     });
     assert_eq!(outcome, TransferResult::Failed);
     assert!(took >= STALL_MAX && took < STALL_MAX * 2, "after {took:?}");
@@ -128,15 +128,10 @@ fn transfer_succeeds_when_most_chunks_are_lost() {
         held.retain(|offset| *offset > written);
         Some(match written == IMAGE_BYTES {
             true => SnapshotStatus::Done,
-            false => SnapshotStatus::Continue {
-                reception: 1,
-                offset: written,
-                held: held.iter().copied().collect(),
-            },
+            false => continue_at(written, held.iter().copied().collect()),
         })
     });
-    let last = EntryId::new(Term(1), LogIndex(7));
-    assert_eq!(outcome, TransferResult::Delivered(last));
+    assert_eq!(outcome, TransferResult::Delivered(LAST));
     assert!(took > SILENCE_MAX, "it took {took:?}");
 }
 
@@ -148,7 +143,7 @@ fn transfer_fails_when_the_receiver_lost_its_part() {
         let offset = chunk.offset + CHUNK_BYTES;
         Some(match offset {
             50_000.. => SnapshotStatus::Continue { reception: 2, offset: 0, held: vec![] },
-            _ => continue_at(offset),
+            _ => continue_at(offset, vec![]),
         })
     });
     assert_eq!(outcome, TransferResult::Failed);
@@ -167,15 +162,10 @@ fn chunk_dropped_by_the_receiver_is_sent_again() {
         Some(match written == IMAGE_BYTES {
             true => SnapshotStatus::Done,
             // If a chunk arrives too early, this receiver reports it as held, but does not keep it.
-            false => SnapshotStatus::Continue {
-                reception: 1,
-                offset: written,
-                held: if is_next { vec![] } else { vec![chunk.offset] },
-            },
+            false => continue_at(written, if is_next { vec![] } else { vec![chunk.offset] }),
         })
     });
-    let last = EntryId::new(Term(1), LogIndex(7));
-    assert_eq!(outcome, TransferResult::Delivered(last));
+    assert_eq!(outcome, TransferResult::Delivered(LAST));
     assert!(chunks < 1000, "{chunks} chunks");
 }
 
@@ -183,9 +173,7 @@ fn chunk_dropped_by_the_receiver_is_sent_again() {
 fn transfer_fails_with_invalid_answers() {
     for offset in [1, 999, 1001, IMAGE_BYTES, IMAGE_BYTES + 1, u64::MAX] {
         let held = vec![0, 1, 999, u64::MAX, offset];
-        let (outcome, took, _) = transfer(move |_| {
-            Some(SnapshotStatus::Continue { reception: 1, offset, held: held.clone() })
-        });
+        let (outcome, took, _) = transfer(move |_| Some(continue_at(offset, held.clone())));
         assert_eq!(outcome, TransferResult::Failed);
         assert!(took < STALL_MAX * 2, "after {took:?}");
     }
@@ -194,10 +182,9 @@ fn transfer_fails_with_invalid_answers() {
 #[test]
 fn transfer_reports_that_the_image_is_too_long() {
     let (outcome, took, _) = transfer(|_| Some(SnapshotStatus::TooLong { image_bytes_max: 9 }));
-    let last = EntryId::new(Term(1), LogIndex(7));
     assert_eq!(
         outcome,
-        TransferResult::TooLong { last, image_bytes: IMAGE_BYTES, image_bytes_max: 9 }
+        TransferResult::TooLong { last: LAST, image_bytes: IMAGE_BYTES, image_bytes_max: 9 }
     );
     assert_eq!(took, Duration::ZERO);
 }

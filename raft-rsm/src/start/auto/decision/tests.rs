@@ -1,11 +1,8 @@
 use std::sync::LazyLock;
 
-use raft_core::{Node, Restored};
-
 use super::super::empty::Empty;
 use super::*;
-use crate::Options;
-use crate::replica::raft::first_status;
+use crate::testing::status::new_status;
 
 static LIST: LazyLock<Cluster> = LazyLock::new(|| "1=h:1,2=h:2,3=h:3".parse().unwrap());
 
@@ -31,14 +28,9 @@ fn silent() -> Answer {
 }
 
 fn running(cluster: ClusterId, role: Role, configuration: &Configuration) -> Answer {
-    let options = Options::new(NodeId(1));
-    let node = Node::new(options.core.clone(), Restored::first_start(Configuration::default()));
-    let status = Status {
-        role,
-        configuration: configuration.clone(),
-        ..first_status(&node.unwrap(), None, 0, &options)
-    };
-    Answer::Running(cluster, Box::new(status))
+    let status = new_status(NodeId(1), Configuration::default());
+    let configuration = configuration.clone();
+    Answer::Running(cluster, Box::new(Status { role, configuration, ..status }))
 }
 
 fn decides(own: &Own<'_>, answers: [Answer; 3]) -> Decision {

@@ -87,10 +87,7 @@ fn new_peer_list_keeps_return_connection(backend: &Backend) {
     wait_until(|| leader.terms() == [1]);
     joiner.set_peers(&[(ONE, &leader)]);
     joiner.set_peers(&[]);
-    wait_until(|| {
-        joiner.send(packet(TWO, 2));
-        leader.terms().contains(&2)
-    });
+    send_until_received(&joiner, &leader, 2, |term| packet(TWO, term));
     assert_eq!(joiner.counters().dropped_unknown, 0);
 }
 
@@ -108,10 +105,7 @@ fn disconnected_unlisted_peer_is_forgotten(backend: &Backend) {
     // The joiner has forgotten the address of the leader, and learns the address again when the
     // leader dials.
     leader.set_peers(&[(TWO, &joiner)]);
-    wait_until(|| {
-        joiner.send(packet(TWO, 2));
-        leader.terms().contains(&2)
-    });
+    send_until_received(&joiner, &leader, 2, |term| packet(TWO, term));
 }
 
 fn nodes_that_remove_each_other_disconnect(backend: &Backend) {
@@ -157,10 +151,7 @@ fn newer_listed_address_replaces_reported_one(backend: &Backend) {
     wait_until(|| node.counters().connects == 1);
     let listed = Node::start(backend, TWO, limits());
     node.set_peers(&[(TWO, &listed)]);
-    wait_until(|| {
-        node.send(packet_to(TWO, 1));
-        listed.terms().contains(&1)
-    });
+    send_until_received(&node, &listed, 1, |term| packet_to(TWO, term));
 }
 
 fn unreachable_address_alternates_with_other_one(backend: &Backend) {

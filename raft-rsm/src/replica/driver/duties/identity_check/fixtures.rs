@@ -1,11 +1,9 @@
 //! Configurations and statuses for the tests of this folder.
 
-use raft_core::{
-    Configuration, EntryId, Incarnation, LogIndex, Member, Node, NodeId, Restored, Term,
-};
+use raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
-use crate::replica::raft::first_status;
-use crate::{Options, Status};
+use crate::Status;
+use crate::testing::status::new_status;
 
 /// `member(21)` is the incarnation 21 of node 2. `member(2)` is node 2 without an incarnation.
 pub(super) fn member(number: u64) -> Member {
@@ -27,10 +25,6 @@ pub(super) fn entry(term: u64, index: u64) -> EntryId {
 
 /// The status of `member(number)`, with an empty log.
 pub(super) fn status(number: u64, configuration: &Configuration) -> Status {
-    let options = Options::new(member(number).id);
-    let restored = Restored::first_start(Configuration::default());
-    let node = Node::new(options.core.clone(), restored).unwrap();
-    let incarnation = Incarnation(number);
-    let configuration = configuration.clone();
-    Status { incarnation, configuration, ..first_status(&node, None, 0, &options) }
+    let status = new_status(member(number).id, Configuration::default());
+    Status { incarnation: Incarnation(number), configuration: configuration.clone(), ..status }
 }
