@@ -5,10 +5,17 @@ use raft_rsm::transport::Packet;
 use raft_sim::hosts::{BEATS, Setup, World, run_groups};
 use raft_sim::{disk, network};
 
+use crate::planted::search_order;
+
 #[track_caller]
 fn finds(words: &str, plant: fn(&World)) {
+    finds_from(0, words, plant);
+}
+
+#[track_caller]
+fn finds_from(likely_seed: u64, words: &str, plant: fn(&World)) {
     let is_found = |seed| run_groups(Setup::draw(seed), plant).is_err_and(|it| it.contains(words));
-    assert!((0..200).any(is_found), "no seed reports: {words}");
+    assert!(search_order(likely_seed, 200).any(is_found), "no seed reports: {words}");
 }
 
 #[test]
@@ -20,7 +27,7 @@ fn disk_that_loses_synced_records_is_found() {
 
 #[test]
 fn second_vote_in_a_term_is_found() {
-    finds("election safety", |world| {
+    finds_from(5, "election safety", |world| {
         world.filter_packets(|_, packet| {
             if let Packet::Raft(Envelope { message: Message::VoteResponse { granted, .. } | Message::PreVoteResponse { granted, .. }, .. }) = packet {
                 *granted = true;
@@ -78,7 +85,7 @@ fn group_that_never_sleeps_is_found() {
 
 #[test]
 fn outvoted_replica_that_comes_back_is_found() {
-    finds("the changed machine is not kept out", |world| {
+    finds_from(5, "the changed machine is not kept out", |world| {
         // The members compare each index only once, and do not tell a restarted replica that it was outvoted.
         let mut sent = std::collections::BTreeSet::new();
         world.filter_packets(move |group, packet| {
