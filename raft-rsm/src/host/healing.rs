@@ -391,7 +391,10 @@ impl Healer {
     /// replacing the other's replicas with its own.
     async fn refuse_twin(&self, leader: NodeId, members: &Configuration) -> Result<(), GroupError> {
         let parts = &self.groups.parts;
-        let known = members.member(self.host()).map(|member| &member.address);
+        // The voter's address comes first, because a learner with this id may be this process's own replica,
+        // which the leader has added while the other process did not answer.
+        let voter = members.voters().iter().find(|voter| voter.id == self.host());
+        let known = voter.or(members.member(self.host())).map(|member| &member.address);
         // A host name may now lead to this host's successor. The leader's host then refuses the contact.
         let Some(address) =
             known.filter(|address| **address != parts.address || !self.is_in_contact(leader))

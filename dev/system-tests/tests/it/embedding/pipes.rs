@@ -39,7 +39,7 @@ impl Pipes {
         streams
     }
 
-    pub(super) async fn dial(
+    pub(crate) async fn dial(
         self,
         address: String,
         principal: Option<Principal>,

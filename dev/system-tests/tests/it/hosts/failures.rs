@@ -9,11 +9,13 @@ use futures::future::join_all;
 use raft_rsm::host::{GroupError, GroupId, HostDirectory, HostOptions, ReplicaEvent};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::Inspection;
+use raft_rsm::transport::Streams;
 use raft_rsm::{Context, NodeId, StateMachine, block_on};
 use test_cluster::{Ahead, CLUSTER, assert_fails, node_ids, snapshots_of};
 use test_support::{eventually, free_address};
 
 use super::{Groups, ONE, PANIC, Site, Sum, TWO, started, stopped};
+use crate::embedding::pipes::Pipes;
 
 /// Gives host 3 a new address in the list of the site.
 fn move_third_host(site: &mut Site) {
@@ -38,27 +40,62 @@ fn host_that_is_replaced_at_a_new_address_heals_and_leads() {
     assert_eq!(eventually("an answer", || block_on(forwarding.propose_once(b"a", 1)).ok()), 6);
 }
 
+/// Replaces host 3 with an empty one at a new address. Returns the options of the replaced host.
+fn replace_third_host(site: &mut Site, start: impl FnOnce(&mut Site)) -> HostOptions {
+    site.add(ONE, 5);
+    site.stop(3);
+    fs::rename(site.path(3), site.path("old")).unwrap();
+    let old = HostOptions::new(CLUSTER, site.list(), NodeId(3), site.path("old"));
+    move_third_host(site);
+    start(site);
+    eventually("the new voter", || site.hosts[&3].groups().pop().filter(|it| it.is_voter));
+    old.machine(|_| Sum::<0>(0))
+}
+
+fn wait_for_report_of_successor(site: &Site) {
+    eventually("the contact", || site.hosts[&3].status().without_contact.is_empty().then_some(()));
+    eventually("the report", || {
+        site.hosts[&4].status().waits_for.filter(|it| it.contains("stop one of the two"))
+    });
+}
+
 #[test]
 fn peers_refuse_a_replaced_host_that_returns() {
     let mut site = started(3);
     site.create(ONE, &[1, 2, 3]).unwrap();
-    site.add(ONE, 5);
-    site.stop(3);
-    fs::rename(site.path(3), site.path("old")).unwrap();
-    let old = HostOptions::new(CLUSTER, site.list(), NodeId(3), site.path("old"))
-        .machine(|_| Sum::<0>(0));
-    move_third_host(&mut site);
-    site.start(3);
-    eventually("the new voter", || site.hosts[&3].groups().pop().filter(|it| it.is_voter));
+    let old = replace_third_host(&mut site, |site| site.start(3));
     site.hosts.insert(4, block_on(old.serve()).unwrap());
     for peer in [1, 2] {
         let counters = || site.hosts[&peer].transport_counters();
         eventually("a refusal", || counters().filter(|it| it.refused_incarnation > 0));
     }
-    eventually("the contact", || site.hosts[&3].status().without_contact.is_empty().then_some(()));
-    eventually("the report", || {
-        site.hosts[&4].status().waits_for.filter(|it| it.contains("stop one of the two"))
+    wait_for_report_of_successor(&site);
+}
+
+#[test]
+fn replaced_host_that_returns_finds_its_successor_after_a_failed_call() {
+    let (pipes, mut site) = (Pipes::default(), stopped(3));
+    let dialler = pipes.dialler(None);
+    site.set_connect_options(move |options| options.streams(dialler.clone()));
+    let start = |site: &mut Site, id| {
+        let streams = pipes.server(site.address(id), None);
+        site.start_host(id, |host| host.streams(streams));
+    };
+    (1..=3).for_each(|id| start(&mut site, id));
+    site.create(ONE, &[1, 2, 3]).unwrap();
+    let old = replace_third_host(&mut site, |site| start(site, 3));
+
+    let cut_off = Arc::new(Mutex::new(Some(site.address(3).to_owned())));
+    let (all, unreachable) = (pipes.clone(), Arc::clone(&cut_off));
+    let streams = Streams::new(move |address| {
+        let is_cut_off = unreachable.lock().unwrap().as_ref() == Some(&address);
+        all.clone().dial(if is_cut_off { "nowhere".to_owned() } else { address }, None)
     });
+    site.hosts.insert(4, block_on(old.streams(streams).serve()).unwrap());
+    let members = || site.hosts[&1].groups().remove(0).configuration;
+    eventually("the learner", || members().learners().first().cloned());
+    *cut_off.lock().unwrap() = None;
+    wait_for_report_of_successor(&site);
 }
 
 #[test]
