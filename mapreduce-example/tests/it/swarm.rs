@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use test_support::{Ran, short_or_long};
+use test_support::{Ran, quick_or_full, short_or_long};
 
 fn swarm(arguments: &[&str]) -> Ran {
     Command::new(env!("CARGO_BIN_EXE_mapreduce-swarm")).args(arguments).output().unwrap().into()
@@ -19,7 +19,7 @@ fn swarm_exits_with_0_without_violations() {
 #[test]
 fn swarm_run_is_deterministic() {
     let digest = || {
-        let ran = swarm(&["--seed", "7", "--seconds", short_or_long("1", "5")]);
+        let ran = swarm(&["--seed", quick_or_full("3", "7"), "--seconds", short_or_long("1", "5")]);
         ran.text()
             .lines()
             .find(|line| line.contains("digest"))

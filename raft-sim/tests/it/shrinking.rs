@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raft_sim::plan::{Bounds, Plan};
 use raft_sim::{Failure, Subject, Violated, Workload, shrink};
-use test_support::short_or_long;
+use test_support::{quick_or_full, short_or_long};
 
 use crate::planted::accounts::{Accounts, Merges, requests};
 use crate::planted::bounds;
@@ -23,7 +23,7 @@ fn violated<W: Workload>(subject: &Subject<W>, seed: u64, bounds: &Bounds) -> Op
 /// example if only the last operation shows the violation. So it is enough that one run gets fewer
 /// nodes, and one gets fewer operations.
 fn are_made_small<W: Workload>(subject: &Subject<W>, bounds: &Bounds) {
-    let plans = (1_000..1_400).map(|seed| Plan::draw(seed, bounds).unwrap());
+    let plans = (quick_or_full(1_010, 1_000)..1_400).map(|seed| Plan::draw(seed, bounds).unwrap());
     let large = plans.filter(|plan| plan.faults.len() >= 5 && plan.setups.len() >= 5);
     let found = large.filter_map(|plan| violated(subject, plan.seed, bounds).map(|v| (plan, v)));
     // A client may also wait too long because several outages add up. Such a run needs them all.

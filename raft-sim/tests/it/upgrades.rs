@@ -12,6 +12,8 @@ use raft_sim::{Cluster, Failure, NodeSetup, Operation, Random, Requests, Simulat
 use serde::{Deserialize, Serialize};
 use test_support::seeds;
 
+use crate::planted::search_order;
+
 /// The number of pieces of each item.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Stock {
@@ -138,7 +140,10 @@ fn upgrades_at_random_lose_and_contradict_nothing() {
 /// programs do not have that part, so their snapshots would lack it.
 #[test]
 fn checker_reports_state_that_needs_version_not_in_force() {
-    let violated = (0..60).find_map(|seed| run(seed, true).err()).expect("a violation").to_string();
+    let violated = search_order(5, 60)
+        .find_map(|seed| run(seed, true).err())
+        .expect("a violation")
+        .to_string();
     assert!(violated.contains("since version 2"), "{violated}");
 }
 

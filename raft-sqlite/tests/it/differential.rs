@@ -338,8 +338,8 @@ fn command_does_not_find_the_local_read_of_a_query() {
 
 #[test]
 fn generated_programs_show_no_difference() {
-    let seeds =
-        std::env::var("SQL_SEEDS").unwrap_or_else(|_| format!("0..{}", short_or_long(30, 3000)));
+    let count = short_or_long(test_support::quick_or_full(10, 30), 3000);
+    let seeds = std::env::var("SQL_SEEDS").unwrap_or_else(|_| format!("0..{count}"));
     let (first, end) = seeds.split_once("..").unwrap();
     let seeds = first.parse::<u64>().unwrap()..end.parse().unwrap();
     // The long form runs for minutes after all other tests have ended, so it uses two threads.

@@ -170,7 +170,7 @@ fn stopped_worker_gives_back_tasks_at_once() {
 /// so that no finished task runs again.
 #[test]
 fn stopped_worker_reports_finished_tasks() {
-    for step in 0..80_u32 {
+    for step in (0..80_u32).step_by(test_support::quick_or_full(3, 1)) {
         play(1, move |harness| async move {
             let luck = |work: &mapreduce_example::task::Work| match work.id.task {
                 TaskId::Map(map) => Call { takes: 20 * MS + map * MS / 2, fate: Fate::Goes },
