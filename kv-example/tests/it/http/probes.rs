@@ -29,9 +29,11 @@ fn removed_node_shows_its_removal() {
     cluster.run(&["remove", "--id", "3"]).ok();
     wait_until("node 3 knows that it was removed", || cluster.status()[2]["removed"] == true);
     get(cluster.http(3), "/readyz").fails(503, "removed");
-    let table = cluster.run(&["status"]).ok().text().to_owned();
-    let rows: Vec<_> = table.lines().map(|row| row.contains("removed")).collect();
-    assert_eq!(rows, [false, false, false, true], "{table}");
+    // Over the network, the removal shows only while the node hears no leader. A last heartbeat may still arrive.
+    wait_until("only the row of node 3 shows the removal", || {
+        let table = cluster.run(&["status"]).ok();
+        table.text().lines().map(|row| row.contains("removed")).eq([false, false, false, true])
+    });
 }
 
 #[test]
