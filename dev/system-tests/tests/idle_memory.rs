@@ -58,8 +58,8 @@ impl Runtime for OneTask {
         self.0.lock().unwrap().now
     }
 
-    /// With the real date, the speed of the machine would decide whether a command gets a date. Such a
-    /// command leaves its shared buffer, and so takes less memory.
+    /// With the real date, the speed of the machine would decide whether a command gets a date. A
+    /// command with a date is copied out of its shared buffer, which is then freed.
     fn wall_time(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000) + self.now()
     }

@@ -19,6 +19,7 @@ fn swarm_exits_with_0_without_violations() {
 #[test]
 fn swarm_run_is_deterministic() {
     let digest = || {
+        // Seed 3 has a much shorter run than seed 7.
         let ran = swarm(&["--seed", quick_or_full("3", "7"), "--seconds", short_or_long("1", "5")]);
         ran.text()
             .lines()

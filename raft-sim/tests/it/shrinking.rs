@@ -23,6 +23,7 @@ fn violated<W: Workload>(subject: &Subject<W>, seed: u64, bounds: &Bounds) -> Op
 /// example if only the last operation shows the violation. So it is enough that one run gets fewer
 /// nodes, and one gets fewer operations.
 fn are_made_small<W: Workload>(subject: &Subject<W>, bounds: &Bounds) {
+    // The first failing run from seed 1,010 takes less time to shrink.
     let plans = (quick_or_full(1_010, 1_000)..1_400).map(|seed| Plan::draw(seed, bounds).unwrap());
     let large = plans.filter(|plan| plan.faults.len() >= 5 && plan.setups.len() >= 5);
     let found = large.filter_map(|plan| violated(subject, plan.seed, bounds).map(|v| (plan, v)));
