@@ -19,7 +19,6 @@
 //! | `backups.rs` | sends the files of the data directory to a client |
 //! | `reach.rs` | tells an operator whether this node reaches a member at an address |
 //! | `bookmark.rs` | the format in which a database keeps the sessions and its last applied entry |
-//! | `capacity.rs` | how many commands or queries the machine completes in a given time |
 //! | `checksum.rs` | the running checksum by which replicas compare their states |
 //! | `program_check.rs` | refuses a changed program that would change the stored data |
 //! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
@@ -30,7 +29,6 @@
 pub(crate) mod applier;
 pub(crate) mod backups;
 pub(crate) mod bookmark;
-mod capacity;
 mod checksum;
 pub(crate) mod driver;
 mod forwarder;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::options::Options;
-use crate::replica::capacity::Capacity;
+use crate::replica::driver::Capacity;
 use crate::transport::TransportCounters;
 
 /// The work of a node since its start, for local callers and remote clients together: see

@@ -53,13 +53,8 @@ pub(crate) fn leader_with_followers() -> (State, Vec<Node>) {
 
 /// The duties of a machine with version 1. `listed` holds the nodes of the connector, if there is one.
 pub(crate) fn duties(state: &mut State, listed: Option<Vec<NodeId>>) -> Duties {
-    let machine = MachineVersions {
-        latest: 1,
-        offered: 1,
-        dated: Box::default(),
-        migrations: None,
-        has_database: false,
-    };
+    let machine =
+        MachineVersions { latest: 1, offered: 1, dated: Box::default(), migrations: None };
     Duties::new(state, &Stored::default(), None, machine, listed, 0)
 }
 

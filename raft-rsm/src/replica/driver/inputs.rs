@@ -237,8 +237,8 @@ impl Driver {
                 drop(respond.send(duties.follower_statuses(state)))
             }
             Completion::Claimed(claimants, respond) => {
-                duties.set_claimants(claimants);
-                let _ = respond.send(duties.claimants(state).to_vec());
+                self.gate.set_claimants(claimants);
+                let _ = respond.send(self.gate.claimants(state).to_vec());
             }
             Completion::NoReplica(host) => duties.host_lacks_replica(host, state),
             Completion::Stop(StopReason::Shutdown) => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft_core::LogIndex;
 
 use crate::replica::applier::Query;
-use crate::replica::capacity::Capacity;
+use crate::replica::driver::Capacity;
 use crate::replica::metrics::{Call, Recorded};
 use crate::sync::lock;
 

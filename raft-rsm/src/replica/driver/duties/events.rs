@@ -338,6 +338,20 @@ impl Duties {
 
 /// Requests of callers.
 impl Duties {
+    /// Returns whether the disks lack the room for a command, and the leader cannot hand over to a better node.
+    pub(crate) fn disks_refuse(&mut self, command_bytes: usize, state: &mut State) -> bool {
+        if self.disk_space.has_room(command_bytes, state, &self.followers) {
+            return false;
+        }
+        self.update_health(state);
+        self.hand_over_if_impaired(state);
+        succession::stays_leader(state)
+    }
+
+    pub(crate) fn command_appended(&mut self, command_bytes: usize) {
+        self.disk_space.accepted(command_bytes);
+    }
+
     pub(crate) fn change_members(
         &mut self,
         change: MembershipChange,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use raft_core::NodeId;
 
 use super::Duties;
+use super::succession::stays_leader;
 use crate::replica::driver::StateLocation;
 use crate::replica::driver::state::State;
 use crate::status::{FollowerStatus, Status};
@@ -27,6 +28,22 @@ impl Duties {
     /// Returns whether the machine restores a snapshot or hangs, and so answers no query at all.
     pub(crate) fn is_machine_blocked(&self) -> bool {
         self.snapshots.is_restoring() || self.apply_stall.is_late()
+    }
+
+    pub(crate) fn is_trying_migration(&self, state: &State) -> bool {
+        self.upgrade.is_trying(state)
+    }
+
+    pub(crate) fn is_proposing_version(&self, state: &State) -> bool {
+        self.upgrade.is_proposing(state)
+    }
+
+    pub(crate) fn obstacle_to_version(&mut self, version: u32, state: &State) -> Option<String> {
+        self.upgrade.obstacle_to(version, state)
+    }
+
+    pub(crate) fn shuts_down_without_successor(&self, state: &State) -> bool {
+        self.shutdown.has_begun() && stays_leader(state)
     }
 
     pub(crate) fn full_disk_blocks_write(&self, state: &State) -> bool {

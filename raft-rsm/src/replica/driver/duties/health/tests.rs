@@ -1,6 +1,7 @@
 use raft_core::{Incarnation, Node};
 
 use super::*;
+use crate::replica::driver::admission::Gate;
 use crate::replica::driver::duties::catch_up::CatchUps;
 use crate::replica::driver::duties::priorities::Priorities;
 use crate::replica::driver::duties::succession::{Reason, Succession, View};
@@ -146,7 +147,7 @@ fn elected_leader_with_a_hanging_machine_hands_over_at_once() {
     stand.state.up_to_date_in = None;
     stand.state.in_force.library = crate::versions::LIBRARY;
     assert_eq!(stand.run(), Some(3));
-    assert!(duties(&mut stand.state, None).hold(&stand.state).is_some());
+    assert!(Gate::hold(&duties(&mut stand.state, None), &stand.state).is_some());
 }
 
 #[test]

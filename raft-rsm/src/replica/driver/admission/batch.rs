@@ -6,39 +6,38 @@
 //!   message, and at most `inflight_messages_max` messages may be in flight. On a link with a long round trip,
 //!   small batches would soon reach that limit, and the leader could send nothing for the rest of the round
 //!   trip.
-//! - Large commands let short ones overtake them (`proposals/large.rs`).
-//! - The gate holds them (`duties/gate.rs`).
-
-mod large;
+//! - Large commands let short ones overtake them (`large.rs`).
+//! - The gate holds them (`gate.rs`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft_core::LogIndex;
 
-use self::large::LargeCommands;
-use super::duties::{Duties, Hold};
-use super::state::State;
+use super::gate::{Gate, Hold};
+use super::large::LargeCommands;
 use crate::codec::payload::{Draft, UnusedBytes};
 use crate::error::ProposeError;
+use crate::replica::driver::duties::Duties;
+use crate::replica::driver::state::State;
 use crate::replica::request::Patience;
 use crate::replica::responder::Proposer;
 
 /// The size limit of a batch, in bytes. A larger batch would not lower the cost per byte.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 
-pub(super) struct Proposal {
-    pub(super) draft: Draft,
-    pub(super) respond: Proposer,
-    pub(super) patience: Patience,
+pub(crate) struct Proposal {
+    pub(crate) draft: Draft,
+    pub(crate) respond: Proposer,
+    pub(crate) patience: Patience,
     /// When the driver took the proposal, on the runtime's clock.
-    pub(super) arrived_at: Duration,
+    pub(crate) arrived_at: Duration,
 }
 
 /// Collects waiting proposals into a batch. After a `release_*` method has returned `true`, the driver must
 /// [pop](Proposals::pop) the whole batch.
 #[derive(Default)]
-pub(super) struct Proposals {
+pub(crate) struct Proposals {
     batch: VecDeque<Proposal>,
     batch_bytes: usize,
     /// The latest time until which the batch waits for earlier batches to be written or committed.
@@ -53,24 +52,25 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.batch.len() + self.large.as_ref().map_or(0, |large| large.len())
     }
 
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         draft: Draft,
         respond: Proposer,
         patience: Patience,
-        duties: &mut Duties,
+        gate: &mut Gate,
+        duties: &Duties,
         state: &State,
     ) {
         let proposal = Proposal { draft, respond, patience, arrived_at: state.now };
         let bytes = proposal.draft.encoded().len();
-        duties.command_arrived(state);
-        if let Some(hold) = duties.hold(state) {
+        gate.command_arrived(state);
+        if let Some(hold) = Gate::hold(duties, state) {
             if !self.batch.is_empty() && self.batch_bytes + bytes > Hold::bytes_max(state) {
-                return self.refuse(proposal, duties.refuse_held(hold, state));
+                return self.refuse(proposal, gate.refuse_held(hold, state));
             }
         } else if let Some(large_bytes) = state.options.large_command_bytes {
             if bytes >= large_bytes {
@@ -93,31 +93,36 @@ impl Proposals {
     }
 
     /// Returns whether the batch is due. Refuses proposals that the leader has held for too long.
-    pub(super) fn release_short(&mut self, duties: &mut Duties, state: &State) -> bool {
-        while let Some(hold) = duties.hold(state)
-            && self.batch_deadline(duties, state) <= state.now
+    pub(crate) fn release_short(
+        &mut self,
+        gate: &mut Gate,
+        duties: &Duties,
+        state: &State,
+    ) -> bool {
+        while let Some(hold) = Gate::hold(duties, state)
+            && self.batch_deadline(gate, duties, state) <= state.now
             && let Some(late) = self.batch.pop_front()
         {
             self.batch_bytes -= late.draft.overhead() + late.draft.encoded().len();
-            self.refuse(late, duties.refuse_held(hold, state));
+            self.refuse(late, gate.refuse_held(hold, state));
         }
-        self.batch_deadline(duties, state) <= state.now
+        self.batch_deadline(gate, duties, state) <= state.now
     }
 
     /// Adds the large commands that are due to the batch. Returns whether the driver must pass the batch to
     /// the core now. `held` commands have left the batch, but still wait for the state machine.
-    pub(super) fn release_large(&mut self, held: usize, duties: &Duties, state: &State) -> bool {
+    pub(crate) fn release_large(&mut self, held: usize, duties: &Duties, state: &State) -> bool {
         let last = LogIndex(state.node.last().index.0.saturating_add(held as u64));
         let due = self.large.get_or_insert_default().take_due(state.applied, last, state.now);
         let is_due = !due.is_empty();
         due.into_iter().for_each(|proposal| self.add_to_batch(proposal));
-        is_due && duties.hold(state).is_none()
+        is_due && Gate::hold(duties, state).is_none()
     }
 
     /// Adds all large commands to the batch. Returns whether the driver may pass the batch to the core.
-    pub(super) fn release_all(&mut self, duties: &Duties, state: &State) -> bool {
+    pub(crate) fn release_all(&mut self, duties: &Duties, state: &State) -> bool {
         self.take_large().into_iter().for_each(|proposal| self.add_to_batch(proposal));
-        duties.hold(state).is_none()
+        Gate::hold(duties, state).is_none()
     }
 
     fn take_large(&mut self) -> Vec<Proposal> {
@@ -126,7 +131,7 @@ impl Proposals {
 
     /// Returns the next proposal of the batch. The caller must then report to [`Proposals::count`] whether
     /// the proposal was accepted.
-    pub(super) fn pop(&mut self, state: &State) -> Option<Proposal> {
+    pub(crate) fn pop(&mut self, state: &State) -> Option<Proposal> {
         let Some(mut proposal) = self.batch.pop_front() else {
             self.batch_bytes = 0;
             self.release_at = state.after(state.options.batch_delay_max);
@@ -138,7 +143,7 @@ impl Proposals {
     }
 
     /// Records whether the last popped proposal has become an entry.
-    pub(super) fn count(&mut self, is_accepted: bool) {
+    pub(crate) fn count(&mut self, is_accepted: bool) {
         self.unused.count(self.shared_bytes, is_accepted);
     }
 
@@ -161,11 +166,11 @@ impl Proposals {
             && state.leads()
     }
 
-    fn batch_deadline(&self, duties: &Duties, state: &State) -> Duration {
+    fn batch_deadline(&self, gate: &Gate, duties: &Duties, state: &State) -> Duration {
         let Some(first) = self.batch.front() else { return Duration::MAX };
-        if duties.hold(state).is_some() {
+        if Gate::hold(duties, state).is_some() {
             first.arrived_at.saturating_add(Hold::wait_max(state))
-        } else if let Some(until) = duties.awaits_first_version_until(state) {
+        } else if let Some(until) = gate.awaits_first_version_until(state) {
             until
         } else if (state.writing_since.is_some() || self.has_many_uncommitted(state))
             && self.batch_bytes < BATCH_BYTES_MAX
@@ -176,17 +181,17 @@ impl Proposals {
         }
     }
 
-    pub(super) fn next_deadline(&self, duties: &Duties, state: &State) -> Duration {
+    pub(crate) fn next_deadline(&self, gate: &Gate, duties: &Duties, state: &State) -> Duration {
         let large_at = self.large.as_ref().map_or(Duration::MAX, |large| large.next_deadline());
-        self.batch_deadline(duties, state).min(large_at)
+        self.batch_deadline(gate, duties, state).min(large_at)
     }
 
-    pub(super) fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.batch.shrink_to_fit();
         self.batch_ends.shrink_to_fit();
     }
 
-    pub(super) fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         let large = self.take_large();
         for Proposal { respond, .. } in self.batch.drain(..).chain(large) {
             respond.fail(ProposeError::Stopped);
@@ -216,7 +221,8 @@ mod tests {
             command(bytes),
             Proposer::Command(caller),
             Patience::Local,
-            &mut duties(state, None),
+            &mut Gate::default(),
+            &duties(state, None),
             state,
         );
         receipt
@@ -230,19 +236,19 @@ mod tests {
     fn batch_waits_during_a_write_until_it_is_late_or_large() {
         let mut proposals = Proposals::default();
         let mut state = leader();
-        let mut duties = duties(&mut state, None);
+        let duties = duties(&mut state, None);
         push(&mut proposals, 1, &mut state);
-        assert!(proposals.release_short(&mut duties, &state));
+        assert!(proposals.release_short(&mut Gate::default(), &duties, &state));
         assert_eq!(pop_all(&mut proposals, &state), [1]);
         state.writing_since = Some(state.now);
         push(&mut proposals, 2, &mut state);
-        assert!(!proposals.release_short(&mut duties, &state));
+        assert!(!proposals.release_short(&mut Gate::default(), &duties, &state));
         assert_eq!(
-            proposals.next_deadline(&duties, &state),
+            proposals.next_deadline(&Gate::default(), &duties, &state),
             state.after(state.options.batch_delay_max)
         );
         push(&mut proposals, BATCH_BYTES_MAX, &mut state);
-        assert!(proposals.release_short(&mut duties, &state));
+        assert!(proposals.release_short(&mut Gate::default(), &duties, &state));
     }
 
     #[test]
@@ -253,14 +259,14 @@ mod tests {
         {
             let mut proposals = Proposals::default();
             let mut state = leader();
-            let mut duties = duties(&mut state, None);
+            let duties = duties(&mut state, None);
             let term = state.up_to_date_in.take();
             state.in_force.library = library_version;
             state.is_machine_behind = is_machine_behind;
             let _receipt = push(&mut proposals, 1, &mut state);
-            assert_eq!(proposals.release_short(&mut duties, &state), !holds);
+            assert_eq!(proposals.release_short(&mut Gate::default(), &duties, &state), !holds);
             state.up_to_date_in = term;
-            assert!(proposals.release_short(&mut duties, &state));
+            assert!(proposals.release_short(&mut Gate::default(), &duties, &state));
         }
     }
 
@@ -268,7 +274,7 @@ mod tests {
     fn proposals_during_a_founding_are_limited_in_bytes_and_time() {
         let mut proposals = Proposals::default();
         let mut state = leader();
-        let mut duties = duties(&mut state, None);
+        let duties = duties(&mut state, None);
         state.is_founded = false;
         state.options_mut().requests_pending_bytes_max = 1000;
         let mut late = push(&mut proposals, 600, &mut state);
@@ -277,16 +283,16 @@ mod tests {
         let _kept = push(&mut proposals, 300, &mut state);
         assert_eq!(push(&mut proposals, 200, &mut state).error(), Some(ProposeError::Busy));
         assert!(
-            !proposals.release_short(&mut duties, &state)
+            !proposals.release_short(&mut Gate::default(), &duties, &state)
                 && !proposals.release_all(&duties, &state)
         );
-        assert_eq!(proposals.next_deadline(&duties, &state), late_at);
+        assert_eq!(proposals.next_deadline(&Gate::default(), &duties, &state), late_at);
         state.now = late_at;
-        assert!(!proposals.release_short(&mut duties, &state));
+        assert!(!proposals.release_short(&mut Gate::default(), &duties, &state));
         assert_eq!((late.error(), state.refused.requests), (Some(ProposeError::Busy), 0));
         let _fits_now = push(&mut proposals, 500, &mut state);
         state.is_founded = true;
-        assert!(proposals.release_short(&mut duties, &state));
+        assert!(proposals.release_short(&mut Gate::default(), &duties, &state));
         assert_eq!(pop_all(&mut proposals, &state), [300, 500]);
         state.is_founded = false;
         assert!(

@@ -1,21 +1,29 @@
 //! Passes commands and queries to the state machine only as fast as it completes them, and reports an overload.
-//! `capacity.rs` says how many may be on their way, and `duties/gate/throttle.rs` what happens to the others.
+//! `capacity.rs` says how many may be on their way, and `throttle.rs` what happens to the others.
 //!
 //! Commands and queries each have their own window, so neither kind starves the other. The library's own entries,
 //! the requests of operators, readiness probes and queries that wait for a change are not throttled.
+
+mod batch;
+mod capacity;
+mod gate;
+mod large;
+mod throttle;
 
 use std::time::Duration;
 
 use raft_core::LogIndex;
 
+pub(super) use self::batch::{Proposal, Proposals};
+pub(crate) use self::capacity::Capacity;
+use self::capacity::WINDOW_MIN;
+pub(super) use self::gate::Gate;
+use self::throttle::{Conditions, Source, Throttle, Ticket};
 use super::Driver;
-use super::duties::throttle::{Conditions, Source, Throttle, Ticket};
-use super::proposals::Proposal;
 use super::state::State;
 use crate::codec::payload::{Content, Payload};
 use crate::error::{ProposeError, QueryError};
 use crate::replica::applier::{Query, QueryId};
-use crate::replica::capacity::WINDOW_MIN;
 use crate::replica::intake::Load;
 use crate::replica::metrics::Call;
 use crate::replica::request::Patience;
@@ -269,7 +277,7 @@ impl Driver {
     }
 
     fn append_held(&mut self, count: usize) {
-        if count == 0 || self.duties.hold(&self.state).is_some() {
+        if count == 0 || Gate::hold(&self.duties, &self.state).is_some() {
             return;
         }
         let last = self.state.node.last().index;

@@ -1,4 +1,4 @@
-//! Decides whether a command enters the leader's log, waits ([`Hold`]), or is refused ([`Duties::append`]).
+//! Decides whether a command enters the leader's log, waits ([`Hold`]), or is refused ([`Gate::append`]).
 //!
 //! Invariant: a command that fails here has no effect, now or later. Its caller may therefore repeat it.
 //!
@@ -12,20 +12,17 @@
 //! node cannot learn the outcome in time, or stops (`callers.rs`). When it is applied, its session or its name can
 //! still refuse it (`sessions.rs`).
 
-pub(crate) mod throttle;
-
 use std::time::Duration;
 
 use raft_core::{EntryId, LogIndex, NodeId, Term};
 
-use super::Duties;
-use super::succession::stays_leader;
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
+use crate::replica::driver::duties::Duties;
 use crate::replica::driver::state::State;
 use crate::versions::{FIRST, LIBRARY, LIBRARY_WITH_FINGERPRINTS, UNKNOWN};
 
-/// The longest time of [`Duties::awaits_first_version_until`] in each term. The wait needs a limit, because a
+/// The longest time of [`Gate::awaits_first_version_until`] in each term. The wait needs a limit, because a
 /// version comes into force only when all members are up, and some member might never start.
 const FIRST_VERSION_WAIT_MAX: Duration = Duration::from_millis(500);
 
@@ -71,7 +68,7 @@ impl Hold {
 }
 
 #[derive(Default)]
-pub(super) struct Gate {
+pub(crate) struct Gate {
     /// The nodes of another cluster that has this node as a member: see `start/auto/claims.rs`.
     claimants: Box<[NodeId]>,
     /// `None` if the commands of a new cluster do not wait for its first version.
@@ -88,20 +85,18 @@ struct FirstVersionWait {
 }
 
 impl Gate {
-    pub(super) fn new(has_database: bool, state: &State) -> Gate {
+    pub(crate) fn new(has_database: bool, state: &State) -> Gate {
         let waits = has_database && !state.options.holds_library_back();
         Gate { first_version: waits.then(Box::default), ..Gate::default() }
     }
-}
 
-impl Duties {
-    pub(crate) fn hold(&self, state: &State) -> Option<Hold> {
+    pub(crate) fn hold(duties: &Duties, state: &State) -> Option<Hold> {
         // The version only grows, so a leader that has seen the latest one need not wait, unless its machine is
         // far behind.
         let may_be_loading = state.is_machine_behind || state.in_force.library < LIBRARY;
         if state.is_founding() {
             Some(Hold::Founding)
-        } else if self.upgrade.is_trying(state) {
+        } else if duties.is_trying_migration(state) {
             Some(Hold::TryingMigration)
         } else if may_be_loading && state.leads() && !state.leads_up_to_date() {
             Some(Hold::LoadingState)
@@ -114,7 +109,7 @@ impl Duties {
     /// command after `Busy`. That error cannot name the reason, so the log does, once. The refusal does not count
     /// as overload.
     pub(crate) fn refuse_held(&mut self, hold: Hold, state: &State) -> ProposeError {
-        if self.gate.logged.replace(hold) != Some(hold) {
+        if self.logged.replace(hold) != Some(hold) {
             tracing::warn!(node = %state.node.id(), "the leader is not ready for commands yet: {}", hold.reason());
         }
         ProposeError::Busy
@@ -124,13 +119,13 @@ impl Duties {
     /// as the date. Unlike a [`Hold`], this wait refuses no command. An operator's request or a large command
     /// may cut it short.
     pub(crate) fn awaits_first_version_until(&self, state: &State) -> Option<Duration> {
-        let until = self.gate.first_version.as_ref()?.until;
+        let until = self.first_version.as_ref()?.until;
         (lacks_first_version(state) && state.now < until).then_some(until)
     }
 
     /// The first command of a term begins the wait for the first version.
     pub(crate) fn command_arrived(&mut self, state: &State) {
-        if let Some(wait) = &mut self.gate.first_version
+        if let Some(wait) = &mut self.first_version
             && lacks_first_version(state)
             && wait.term != state.node.term()
         {
@@ -140,94 +135,98 @@ impl Duties {
     }
 
     pub(crate) fn set_claimants(&mut self, claimants: Vec<NodeId>) {
-        self.gate.claimants = claimants.into();
+        self.claimants = claimants.into();
     }
 
     /// Returns the nodes whose claims still stand. A claim ends only when its node has joined this cluster. Silence
     /// proves nothing, because the other cluster may be down just while an operator looks for the cause.
     pub(crate) fn claimants(&mut self, state: &State) -> &[NodeId] {
-        let claimants = &mut self.gate.claimants;
+        let claimants = &mut self.claimants;
         *claimants = claimants.iter().copied().filter(|id| !has_joined(*id, state)).collect();
         claimants
     }
 
-    /// Adds a command that is not held to the log, unless [`Duties::admit`] or the core refuses it. [`convert`]
+    /// Adds a command that is not held to the log, unless [`Gate::admit`] or the core refuses it. [`convert`]
     /// lists the core's reasons. A leader that is no longer a voter answers `NotLeader` too ([`State::propose`]).
     pub(crate) fn append(
         &mut self,
         mut draft: Draft,
+        duties: &mut Duties,
         state: &mut State,
     ) -> Result<EntryId, ProposeError> {
-        self.gate.logged = None;
+        self.logged = None;
         if state.leads() {
-            self.admit(&mut draft, state)?;
+            self.admit(&mut draft, duties, state)?;
         }
         let overhead = draft.overhead();
         let bytes = overhead + draft.encoded().len();
         let id = state.propose(draft).map_err(|error| convert(error, overhead, state))?;
-        self.disk_space.accepted(bytes);
+        duties.command_appended(bytes);
         Ok(id)
     }
 
     /// Checks the leader's reasons for a refusal, in their order.
-    fn admit(&mut self, draft: &mut Draft, state: &mut State) -> Result<(), ProposeError> {
-        if !self.gate.claimants.is_empty() && !self.claimants(state).is_empty() {
+    fn admit(
+        &mut self,
+        draft: &mut Draft,
+        duties: &mut Duties,
+        state: &mut State,
+    ) -> Result<(), ProposeError> {
+        if !self.claimants.is_empty() && !self.claimants(state).is_empty() {
             return Err(ProposeError::NotAdmitted { problem: CLAIMED.to_owned() });
         }
         // A leader without a successor is about to stop, so it could not tell the outcome of a further command.
-        if self.shutdown.has_begun() && stays_leader(state) {
+        if duties.shuts_down_without_successor(state) {
             return Err(ProposeError::Stopped);
         }
         check_sessions(draft, state)?;
-        self.check_version(draft.needs(), state)?;
-        self.add_fingerprint(draft, state)?;
-        self.check_disks(draft, state)
+        check_version(draft.needs(), duties, state)?;
+        add_fingerprint(draft, duties, state)?;
+        check_disks(draft, duties, state)
     }
+}
 
-    /// Refuses a command that needs a version which is not in force, because some member may be unable to read it.
-    fn check_version(&mut self, needs: u32, state: &State) -> Result<(), ProposeError> {
-        let in_force = state.in_force.machine.max(FIRST);
-        if needs <= in_force {
-            return Ok(());
-        }
-        // Without an obstacle, the version may come into force soon, so the client should try again.
-        let obstacle = self.upgrade.obstacle_to(needs, state).ok_or(ProposeError::Busy)?;
-        let problem = format!(
-            "the command needs version {needs} of the state machine, but version {in_force} is in force: {obstacle}"
-        );
-        Err(ProposeError::NotAdmitted { problem })
+/// Refuses a command that needs a version which is not in force, because some member may be unable to read it.
+fn check_version(needs: u32, duties: &mut Duties, state: &State) -> Result<(), ProposeError> {
+    let in_force = state.in_force.machine.max(FIRST);
+    if needs <= in_force {
+        return Ok(());
     }
+    // Without an obstacle, the version may come into force soon, so the client should try again.
+    let obstacle = duties.obstacle_to_version(needs, state).ok_or(ProposeError::Busy)?;
+    let problem = format!(
+        "the command needs version {needs} of the state machine, but version {in_force} is in force: {obstacle}"
+    );
+    Err(ProposeError::NotAdmitted { problem })
+}
 
-    /// Adds the fingerprint to a named command's entry, if all members can read fingerprints.
-    fn add_fingerprint(&self, draft: &mut Draft, state: &State) -> Result<(), ProposeError> {
-        if state.in_force.library >= LIBRARY_WITH_FINGERPRINTS {
-            draft.write_fingerprint();
-        } else if draft.has_fingerprint()
-            && (!state.leads_up_to_date() || self.upgrade.is_proposing(state))
-        {
-            // The leader cannot tell yet whether the entry needs a fingerprint, so the client must try again.
-            // `LIBRARY_WITH_FINGERPRINTS` may be in force already, through an entry that this leader has not
-            // applied yet. The table of names may then hold the fingerprint of an earlier copy of this
-            // command. An entry without the fingerprint would not match, and would be refused with
-            // `NameTaken`.
-            return Err(ProposeError::Busy);
-        }
-        Ok(())
+/// Adds the fingerprint to a named command's entry, if all members can read fingerprints.
+fn add_fingerprint(draft: &mut Draft, duties: &Duties, state: &State) -> Result<(), ProposeError> {
+    if state.in_force.library >= LIBRARY_WITH_FINGERPRINTS {
+        draft.write_fingerprint();
+    } else if draft.has_fingerprint()
+        && (!state.leads_up_to_date() || duties.is_proposing_version(state))
+    {
+        // The leader cannot tell yet whether the entry needs a fingerprint, so the client must try again.
+        // `LIBRARY_WITH_FINGERPRINTS` may be in force already, through an entry that this leader has not
+        // applied yet. The table of names may then hold the fingerprint of an earlier copy of this
+        // command. An entry without the fingerprint would not match, and would be refused with
+        // `NameTaken`.
+        return Err(ProposeError::Busy);
     }
+    Ok(())
+}
 
-    /// Refuses a command that does not fit on this node's disk, or that too few voters have room for.
-    fn check_disks(&mut self, draft: &Draft, state: &mut State) -> Result<(), ProposeError> {
-        let bytes = draft.overhead() + draft.encoded().len();
-        // The core refuses such a command as `TooLarge`, which is the more useful error.
-        let is_too_large = bytes > state.options.core.limits.command_bytes_max;
-        if is_too_large || self.disk_space.has_room(bytes, state, &self.followers) {
-            return Ok(());
-        }
-        self.update_health(state);
-        self.hand_over_if_impaired(state);
-        // During a transfer, the core refuses the command instead, and sends the client to the next leader.
-        if stays_leader(state) { Err(ProposeError::DiskFull) } else { Ok(()) }
+/// Refuses a command that does not fit on this node's disk, or that too few voters have room for.
+fn check_disks(draft: &Draft, duties: &mut Duties, state: &mut State) -> Result<(), ProposeError> {
+    let bytes = draft.overhead() + draft.encoded().len();
+    // The core refuses such a command as `TooLarge`, which is the more useful error.
+    let is_too_large = bytes > state.options.core.limits.command_bytes_max;
+    // During a transfer, the core refuses the command instead, and sends the client to the next leader.
+    if !is_too_large && duties.disks_refuse(bytes, state) {
+        return Err(ProposeError::DiskFull);
     }
+    Ok(())
 }
 
 fn lacks_first_version(state: &State) -> bool {
