@@ -129,10 +129,7 @@ impl Forwarder {
             return None;
         }
         load.add(bytes);
-        Some(OnDrop(move || {
-            let mut load = lock(&self.load);
-            *load = Load { count: load.count - 1, bytes: load.bytes.saturating_sub(bytes) };
-        }))
+        Some(OnDrop(move || lock(&self.load).remove(bytes)))
     }
 }
 

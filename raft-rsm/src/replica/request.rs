@@ -21,7 +21,7 @@ use crate::subscription::Position;
 pub(crate) type ConfirmCaller = oneshot::Sender<Result<(), ConfirmError>>;
 
 /// How long the caller of a request waits for its result.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Patience {
     /// A remote client gives up after about a second, but repeats a refused request.
     Client,

@@ -78,6 +78,8 @@ pub(crate) struct OnHost {
     busy_leaders: usize,
     /// This replica's contribution to `HostParts::tail`: the size of the entries that it keeps in memory.
     tail_bytes: usize,
+    /// The part of `tail_bytes` that consists of commands outside the log.
+    waiting_bytes: usize,
     /// The leader that must be asked to resend entries. It is set when this replica drops incoming entries
     /// because the host's memory budget is exceeded.
     resend_from: Option<NodeId>,
@@ -149,7 +151,12 @@ impl Hosting for OnHost {
         self.decide_on_returns(round, batch);
         let is_throttled = self.throttle_timers(round, batch);
         self.count_beats(round, batch);
-        Settings { is_throttled, log_share_bytes: self.log_share_bytes(), ..round.settings }
+        Settings {
+            is_throttled,
+            log_share_bytes: self.log_share_bytes(),
+            waiting_bytes_max: self.link.host.tail.waiting_bytes_max(self.waiting_bytes),
+            ..round.settings
+        }
     }
 
     fn answered(&mut self, follower: NodeId, now: Duration) {
@@ -193,6 +200,7 @@ impl Hosting for OnHost {
         } else {
             self.sleeper.await_commit(&round.node, send(&self.link, self.published.priority));
         }
+        self.count_waiting(summary.waiting_bytes);
         self.limit_tail(round);
         settings.awaits_permit =
             self.turn.is_queued() || matches!(self.offering, Offering::Waits(_));
@@ -237,6 +245,7 @@ impl Hosting for OnHost {
         self.offering = Offering::No;
         self.inputs = HostInputs::default();
         self.granted = None;
+        self.count_waiting(0);
         self.count_tail(0);
         count(&self.link.host.busy_leaders, &mut self.busy_leaders, 0);
         self.link.close();
@@ -263,6 +272,7 @@ impl OnHost {
             published: Published::default(),
             busy_leaders: 0,
             tail_bytes: 0,
+            waiting_bytes: 0,
             resend_from: None,
             has_worked: true,
             has_new_request: false,

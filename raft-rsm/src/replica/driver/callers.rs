@@ -2,7 +2,7 @@
 //! has a deadline. So a caller gets an answer even if the disk or the state machine hangs.
 //!
 //! A caller enters the table when the core gets its request. Until then, the caller is stored with the request:
-//! in `admission.rs` for a delayed proposal, in `duties/membership.rs` for a change that waits for an
+//! in `admission.rs` while it waits for admission, in `duties/membership.rs` for a change that waits for an
 //! `IncarnationLookup`, and in `duties/succession.rs` for a transfer that waits for its target.
 //!
 //! A caller may drop its future, or close its connection. It tells the driver nothing, because each request
@@ -27,7 +27,7 @@ use crate::error::{
     ConfirmError, MembershipError, QueryError, SnapshotError, TransferError, Uncertain,
 };
 use crate::replica::applier::{Answer, Query, QueryId};
-use crate::replica::intake::Pending;
+use crate::replica::intake::{Load, Pending};
 use crate::replica::machine::Value;
 use crate::replica::request::ConfirmCaller;
 use crate::replica::responder::{
@@ -304,7 +304,7 @@ impl Callers {
     /// Returns the callers that count toward the limits of the intake.
     pub(super) fn pending(&self) -> Pending {
         let others = self.proposed.len() + self.committed.len() + self.operations.len();
-        Pending { queries: self.queries.load(), others }
+        Pending { queries: self.queries.load(), others: Load { count: others, bytes: 0 } }
     }
 
     /// Answers the callers whose deadline has passed. Returns `None` if no check was due.
@@ -432,7 +432,7 @@ mod tests {
         callers.add_snapshot(snapshot.0, &state);
         assert!(callers.expire(&state).is_none());
         assert_eq!(
-            (callers.next_deadline(&state), callers.pending().others),
+            (callers.next_deadline(&state), callers.pending().others.count),
             (state.after(SEARCH_EACH), 4)
         );
 
@@ -464,7 +464,7 @@ mod tests {
         assert_eq!(callers.next_deadline(&state), state.now);
         assert_eq!(callers.expire(&state).unwrap().awaited, Some(vec![id]));
         let Pending { queries, others } = callers.pending();
-        assert_eq!((queries.count, queries.bytes, others), (1, 1, 1));
+        assert_eq!((queries.count, queries.bytes, others.count), (1, 1, 1));
 
         drop(receipt);
         state.now = state.after(SEARCH_EACH);

@@ -49,8 +49,8 @@ impl Driver {
         // Committed entries in the core, or delayed proposals, may be waiting for this `Report::Applied`.
         // Taking the report here would not pass them on, because only a whole round does that. So if such
         // entries or proposals exist, the report stays queued, and causes another round.
-        let is_awaited = self.state.queued < self.state.node.commit()
-            || self.proposals.len() + self.held_commands() > 0;
+        let is_awaited =
+            self.state.queued < self.state.node.commit() || self.admission.load().count > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());
         }
@@ -143,7 +143,8 @@ impl Driver {
             callers.queries.fail(ready, &redirection(state));
         } else if !ready.is_empty() {
             self.meter.confirmed(&ready, state.now);
-            self.queue_queries(ready);
+            let (admission, mut driver) = self.admission();
+            admission.add_queries(ready, &mut driver);
         }
 
         let Driver { state, duties, callers, .. } = self;
@@ -201,9 +202,7 @@ impl Driver {
                 silent.clone_into(&mut status.silent);
             }
             self.io.publish(status);
-            if let Some(backpressure) = &self.backpressure {
-                backpressure.publish(status);
-            }
+            self.admission.publish(status);
             self.duties.publish(status, state);
             let changed = before != (status.role, status.term, status.leader);
             if changed {

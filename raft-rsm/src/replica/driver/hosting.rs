@@ -36,6 +36,8 @@ pub(crate) struct Settings {
     pub(crate) is_on_host: bool,
     /// This replica's share of its host's budget for log bytes. It caps [`Options::snapshot_log_bytes`].
     pub(crate) log_share_bytes: u64,
+    /// The limit for [`RoundSummary::waiting_bytes`] that the host's memory budget leaves to this replica.
+    pub(crate) waiting_bytes_max: usize,
     /// Whether the node may offer to take over the leadership. A host limits how many replicas do so at once.
     pub(crate) may_offer: bool,
     /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
@@ -54,6 +56,7 @@ impl Settings {
     pub(crate) const SINGLE_NODE: Settings = Settings {
         is_on_host: false,
         log_share_bytes: u64::MAX,
+        waiting_bytes_max: usize::MAX,
         may_offer: true,
         commit_notice_delay: Duration::ZERO,
         is_throttled: false,
@@ -71,6 +74,8 @@ pub(crate) struct RoundSummary {
     pub(crate) has_callers: bool,
     /// Whether the driver delays a message that carries only the commit index.
     pub(crate) has_commit_notices: bool,
+    /// The memory of the commands that wait outside the log.
+    pub(crate) waiting_bytes: usize,
 }
 
 /// The methods are in the order of a replica's life: its start, a round, the time between rounds, and its end.

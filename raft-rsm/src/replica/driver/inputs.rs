@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use raft_core::{EntryId, Envelope, Input, Message, NodeId};
 
+use super::admission::Operation;
 use super::peer_message::PeerMessage;
 use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
@@ -237,14 +238,12 @@ impl Driver {
                 drop(respond.send(duties.follower_statuses(state)))
             }
             Completion::Claimed(claimants, respond) => {
-                self.gate.set_claimants(claimants);
-                let _ = respond.send(self.gate.claimants(state).to_vec());
+                self.admission.gate.set_claimants(claimants);
+                let _ = respond.send(self.admission.gate.claimants(state).to_vec());
             }
             Completion::NoReplica(host) => duties.host_lacks_replica(host, state),
             Completion::Stop(StopReason::Shutdown) => {
-                self.propose_all();
-                self.flush_commands_of_sole_voter();
-                self.duties.shut_down(&mut self.state, &self.callers)?;
+                self.take_operation(Operation::Shutdown(self.state.now))?
             }
             Completion::Stop(reason) => return Err(reason),
             Completion::Abort => {

@@ -66,7 +66,10 @@ fn take(intake: &Intake, batch: &mut Box<Batch>, pending: Pending) -> bool {
 }
 
 fn pending(queries: (usize, usize), others: usize) -> Pending {
-    Pending { queries: Load { count: queries.0, bytes: queries.1 }, others }
+    Pending {
+        queries: Load { count: queries.0, bytes: queries.1 },
+        others: Load { count: others, bytes: 0 },
+    }
 }
 
 fn packet() -> Packet {
@@ -126,6 +129,15 @@ fn byte_limit_accepts_one_request_of_any_size() {
     assert!(take(&intake, &mut Box::<Batch>::default(), pending((0, 0), 0)));
     assert!(!take(&intake, &mut Box::<Batch>::default(), pending((1, 90), 2)));
     assert!(!ask(&intake, 20) && ask(&intake, 10));
+}
+
+#[test]
+fn byte_limit_covers_the_mailbox_and_the_waiting_commands() {
+    let intake = intake(|options| options.requests_pending_bytes_max = 100);
+    assert!(propose(&intake, 50));
+    let waiting = Pending { others: Load { count: 1, bytes: 30 }, ..Pending::default() };
+    assert!(take(&intake, &mut Box::<Batch>::default(), waiting));
+    assert!(propose(&intake, 10) && !propose(&intake, 11) && propose(&intake, 10));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Keeps a replica within the two memory budgets that all replicas of a host share. One limits the growth of
 //! the logs between snapshots. The other limits the *tails*, which are the entries that the replicas keep in
-//! memory (`link/tail_budget.rs`).
+//! memory and the commands that wait to become entries (`link/tail_budget.rs`).
 //!
 //! Invariant: while the tails exceed their budget, a leader refuses proposals and a follower drops incoming
 //! entries. Only durable entries can be evicted from memory. So if entries arrived faster than the disk stores
@@ -55,8 +55,13 @@ impl OnHost {
         }
     }
 
-    pub(super) fn count_tail(&mut self, bytes: usize) {
-        self.link.host.tail.set_share(&mut self.tail_bytes, bytes);
+    /// [`OnHost::count_tail`] must follow.
+    pub(super) fn count_waiting(&mut self, bytes: usize) {
+        self.link.host.tail.set_waiting(&mut self.waiting_bytes, bytes);
+    }
+
+    pub(super) fn count_tail(&mut self, entry_bytes: usize) {
+        self.link.host.tail.set_share(&mut self.tail_bytes, entry_bytes + self.waiting_bytes);
     }
 
     pub(super) fn evict(&mut self, round: &mut Round<'_>) {

@@ -1,5 +1,6 @@
 //! A host's memory budget for the *tails* of its replicas' logs, which are the entries that the replicas keep
-//! in memory.
+//! in memory. The commands that wait outside a log count too, but may take only half of the budget. Otherwise one
+//! overloaded group could exceed it for long, and so stop all other groups.
 //!
 //! While the budget is exceeded, a follower drops incoming entries. When enough memory is free again, the
 //! budget wakes the follower, which then asks its leader to resend the entries.
@@ -20,6 +21,8 @@ use crate::sync::lock;
 pub(crate) struct TailBudget {
     /// The total size of all replicas' tails.
     bytes: AtomicUsize,
+    /// The part of `bytes` that consists of commands outside the logs.
+    command_bytes: AtomicUsize,
     bytes_max: usize,
     /// The replicas that have dropped entries, and are waiting for memory to be freed.
     waiting: Mutex<GroupMap<Weak<HostLink>>>,
@@ -27,7 +30,12 @@ pub(crate) struct TailBudget {
 
 impl TailBudget {
     pub(crate) fn new(bytes_max: usize) -> TailBudget {
-        TailBudget { bytes: AtomicUsize::new(0), bytes_max, waiting: Mutex::default() }
+        TailBudget {
+            bytes: AtomicUsize::new(0),
+            command_bytes: AtomicUsize::new(0),
+            bytes_max,
+            waiting: Mutex::default(),
+        }
     }
 
     pub(crate) fn is_exceeded(&self) -> bool {
@@ -60,6 +68,21 @@ impl TailBudget {
                 self.wake_waiting();
             }
         }
+    }
+
+    /// Like [`TailBudget::set_share`], for the part of that share which consists of waiting commands.
+    pub(crate) fn set_waiting(&self, share: &mut usize, bytes: usize) {
+        let before = mem::replace(share, bytes);
+        if bytes != before {
+            // The addition wraps, so it also subtracts.
+            self.command_bytes.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns how large the waiting commands of a replica may become, if they now take `share`.
+    pub(crate) fn waiting_bytes_max(&self, share: usize) -> usize {
+        let others = self.command_bytes.load(Ordering::Relaxed).saturating_sub(share);
+        (self.bytes_max / 2).saturating_sub(others)
     }
 
     /// Registers the replica to be woken as soon as the budget is no longer nearly full.

@@ -1,16 +1,4 @@
-//! Decides whether a command enters the leader's log, waits ([`Hold`]), or is refused ([`Gate::append`]).
-//!
-//! Invariant: a command that fails here has no effect, now or later. Its caller may therefore repeat it.
-//!
-//! Before the gate, a command passes the checks that need nothing of the driver. It must be serializable, and the
-//! machine's `admission` must accept it. It gets `Busy` if the mailbox is full (`intake.rs`), or if a host has too
-//! many entries in memory. `proposals.rs` keeps the held commands, and delays others briefly to form batches.
-//!
-//! While the state machine has enough work, `gate/throttle.rs` lets a command wait or refuses it.
-//!
-//! After the gate, a command fails if a new leader commits another entry in its place. It ends in doubt if this
-//! node cannot learn the outcome in time, or stops (`callers.rs`). When it is applied, its session or its name can
-//! still refuse it (`sessions.rs`).
+//! Decides whether the leader is ready for commands ([`Hold`]), and whether it can accept one ([`Gate::append`]).
 
 use std::time::Duration;
 
@@ -29,8 +17,7 @@ const FIRST_VERSION_WAIT_MAX: Duration = Duration::from_millis(500);
 const CLAIMED: &str = "this node has founded a cluster alone, but another cluster has it as a member, so it accepts no \
                        commands; its log says what to do";
 
-/// Why the leader adds no command to its log yet. A held command gets `Busy` if it exceeds [`Hold::wait_max`] or
-/// [`Hold::bytes_max`].
+/// Why the leader adds no command to its log yet. A hold acts like a window of zero.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Hold {
     /// A new cluster has not committed the incarnations of its voters yet. Without them, a node that has stored a
@@ -56,15 +43,6 @@ impl Hold {
             }
         }
     }
-
-    pub(crate) fn wait_max(state: &State) -> Duration {
-        state.options.request_timeout
-    }
-
-    /// Returns the limit for all held commands together. The core's limits do not cover them.
-    pub(crate) fn bytes_max(state: &State) -> usize {
-        state.options.requests_pending_bytes_max
-    }
 }
 
 #[derive(Default)]
@@ -85,7 +63,7 @@ struct FirstVersionWait {
 }
 
 impl Gate {
-    pub(crate) fn new(has_database: bool, state: &State) -> Gate {
+    pub(super) fn new(has_database: bool, state: &State) -> Gate {
         let waits = has_database && !state.options.holds_library_back();
         Gate { first_version: waits.then(Box::default), ..Gate::default() }
     }
@@ -105,26 +83,23 @@ impl Gate {
         }
     }
 
-    /// Returns the error for a command that has exceeded a limit of its [`Hold`]. Clients of all releases repeat a
-    /// command after `Busy`. That error cannot name the reason, so the log does, once. The refusal does not count
-    /// as overload.
-    pub(crate) fn refuse_held(&mut self, hold: Hold, state: &State) -> ProposeError {
+    /// Is called when a command has got `Busy` during a hold. That error cannot name the reason, so the log does, once.
+    pub(super) fn log_refusal(&mut self, hold: Hold, state: &State) {
         if self.logged.replace(hold) != Some(hold) {
             tracing::warn!(node = %state.node.id(), "the leader is not ready for commands yet: {}", hold.reason());
         }
-        ProposeError::Busy
     }
 
     /// The first commands of a new database wait briefly for a version, because they may need its features, such
     /// as the date. Unlike a [`Hold`], this wait refuses no command. An operator's request or a large command
     /// may cut it short.
-    pub(crate) fn awaits_first_version_until(&self, state: &State) -> Option<Duration> {
+    pub(super) fn awaits_first_version_until(&self, state: &State) -> Option<Duration> {
         let until = self.first_version.as_ref()?.until;
         (lacks_first_version(state) && state.now < until).then_some(until)
     }
 
     /// The first command of a term begins the wait for the first version.
-    pub(crate) fn command_arrived(&mut self, state: &State) {
+    pub(super) fn command_arrived(&mut self, state: &State) {
         if let Some(wait) = &mut self.first_version
             && lacks_first_version(state)
             && wait.term != state.node.term()
@@ -148,7 +123,7 @@ impl Gate {
 
     /// Adds a command that is not held to the log, unless [`Gate::admit`] or the core refuses it. [`convert`]
     /// lists the core's reasons. A leader that is no longer a voter answers `NotLeader` too ([`State::propose`]).
-    pub(crate) fn append(
+    pub(super) fn append(
         &mut self,
         mut draft: Draft,
         duties: &mut Duties,

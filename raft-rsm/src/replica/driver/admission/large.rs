@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 
+use crate::replica::intake::Load;
+
 /// A portion ends once its commands have this many bytes.
 const PORTION_BYTES: usize = 512 * 1024;
 /// If the waiting large commands exceed this total size, they are no longer delayed.
@@ -43,8 +45,8 @@ impl<T> Default for LargeCommands<T> {
 }
 
 impl<T> LargeCommands<T> {
-    pub(super) fn len(&self) -> usize {
-        self.waiting.len()
+    pub(super) fn load(&self) -> Load {
+        Load { count: self.waiting.len(), bytes: self.waiting_bytes }
     }
 
     pub(super) fn short_arrived(&mut self, now: Duration) {

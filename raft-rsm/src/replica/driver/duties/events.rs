@@ -392,6 +392,7 @@ impl Duties {
     /// Returns [`StopReason::Shutdown`] if the node may stop at once.
     pub(crate) fn shut_down(
         &mut self,
+        asked_at: Duration,
         state: &mut State,
         callers: &Callers,
     ) -> Result<(), StopReason> {
@@ -400,7 +401,7 @@ impl Duties {
             return Ok(());
         }
         self.hand_over(Reason::Shutdown, state);
-        self.shutdown.begin(state, callers)
+        self.shutdown.begin(asked_at, state, callers)
     }
 }
 

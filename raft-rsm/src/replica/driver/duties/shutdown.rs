@@ -29,11 +29,16 @@ pub(super) struct Shutdown {
 impl Shutdown {
     /// Begins the shutdown, after the attempt to hand over. Returns [`StopReason::Shutdown`] if the node may stop
     /// at once.
-    pub(super) fn begin(&mut self, state: &State, callers: &Callers) -> Result<(), StopReason> {
+    pub(super) fn begin(
+        &mut self,
+        asked_at: Duration,
+        state: &State,
+        callers: &Callers,
+    ) -> Result<(), StopReason> {
         let transfers = state.node.transferring().is_some();
         let owes_answers = !state.leads() && callers.wait_for_entries();
         let wait = if answers_alone(state, callers) {
-            state.options.shutdown_timeout
+            state.options.shutdown_timeout.saturating_sub(state.now.saturating_sub(asked_at))
         } else if transfers || owes_answers || state.is_ahead_of_disk() {
             let timeout = state.election_timeout();
             if timeout > ELECTION_TIMEOUT_MAX { FALLBACK_WAIT } else { timeout }
@@ -94,7 +99,7 @@ mod tests {
         exchange(&mut state, &mut others);
         assert!(!state.leads());
         let mut shutdown = Shutdown::default();
-        assert_eq!(shutdown.begin(&state, &callers), Ok(()));
+        assert_eq!(shutdown.begin(state.now, &state, &callers), Ok(()));
         assert_eq!(shutdown.settle(&state, &callers), Ok(()));
         assert_eq!(shutdown.settle(&state, &Callers::default()), Err(StopReason::Shutdown));
     }

@@ -27,7 +27,6 @@ fn each_hold_has_its_cause_and_ends_at_a_follower() {
     for (cause, hold) in causes {
         let (duties, mut state) = leader_after(cause);
         assert_eq!(Gate::hold(&duties, &state), Some(hold));
-        assert!(Gate::default().refuse_held(hold, &state).to_string().contains("not ready yet"));
         state.node = follower().node;
         assert_eq!(Gate::hold(&duties, &state), None, "a follower redirects at once");
     }

@@ -1,0 +1,175 @@
+//! Takes a command from the batch to the log. A command without room in the window goes through the throttle.
+
+use std::time::Duration;
+
+use super::gate::Gate;
+use super::throttle::{Source, Ticket};
+use super::window::{Progress, WINDOW_MIN};
+use super::{Admission, DriverParts, memory_bytes};
+use crate::codec::payload::{Content, Draft, Payload};
+use crate::error::ProposeError;
+use crate::replica::driver::state::State;
+use crate::replica::intake::Load;
+use crate::replica::metrics::Call;
+use crate::replica::request::Patience;
+use crate::replica::responder::Proposer;
+
+pub(crate) struct Proposal {
+    pub(crate) draft: Draft,
+    pub(crate) respond: Proposer,
+    pub(crate) patience: Patience,
+    /// When the driver took the proposal, on the runtime's clock.
+    pub(crate) arrived_at: Duration,
+}
+
+impl Proposal {
+    pub(super) fn len_bytes(&self) -> usize {
+        self.draft.encoded().len()
+    }
+
+    fn ticket(&self) -> Ticket {
+        let Proposal { patience, arrived_at, .. } = *self;
+        let connection = self.respond.connection().map(Source::Connection);
+        let session = Payload::decode(self.draft.payload()).ok().and_then(|payload| {
+            let Content::InSession { request, .. } = payload.content else { return None };
+            Some(Source::Session(request.session))
+        });
+        let source = match patience {
+            // A greedy client may have many sessions.
+            Patience::Client => connection.or(session),
+            // All callers at a node share its connection.
+            Patience::Forwarded | Patience::Local => session.or(connection),
+        };
+        Ticket { patience, source, arrived_at, bytes: self.len_bytes() }
+    }
+}
+
+impl Admission {
+    pub(crate) fn add_command(&mut self, proposal: Proposal, state: &State) {
+        if self.backpressure.as_ref().is_some_and(|it| it.operations.has_shutdown()) {
+            return proposal.respond.fail(ProposeError::Stopped);
+        }
+        self.gate.command_arrived(state);
+        self.batch.push(proposal, state);
+    }
+
+    /// Releases the batch and the large commands, if they are due.
+    pub(crate) fn release_due(&mut self, driver: &mut DriverParts<'_>) {
+        if self.batch.is_due(&self.gate, driver.state) {
+            self.release_batch(driver);
+        }
+        if self.batch.add_due_large(self.held_commands(), driver.state) {
+            self.release_batch(driver);
+        }
+    }
+
+    pub(super) fn release_batch(&mut self, driver: &mut DriverParts<'_>) {
+        let wanted = if self.held_commands() > 0 { 0 } else { self.batch.len() };
+        let mut room = self.room_for_commands(wanted, driver);
+        while let Some(proposal) = self.batch.pop(driver.state) {
+            let is_appended = if room > 0 {
+                self.append(proposal, driver)
+            } else {
+                self.hold_command(proposal, driver);
+                false
+            };
+            room -= usize::from(is_appended);
+            self.batch.count(is_appended);
+        }
+    }
+
+    pub(super) fn held_commands(&self) -> usize {
+        self.backpressure.as_ref().map_or(0, |it| it.commands.load().count)
+    }
+
+    pub(super) fn release_commands(&mut self, driver: &mut DriverParts<'_>) {
+        for _ in 0..self.room_for_commands(self.held_commands(), driver) {
+            let Some(proposal) = self.pressure().commands.release() else { break };
+            self.append(proposal, driver);
+        }
+    }
+
+    /// Returns how many of `wanted` commands may go to the core now.
+    fn room_for_commands(&mut self, wanted: usize, driver: &DriverParts<'_>) -> usize {
+        let state = &*driver.state;
+        if wanted == 0 || Gate::hold(driver.duties, state).is_some() {
+            return 0;
+        }
+        let (completed, backlog) = driver.entries();
+        // The core then refuses each command, and names the next leader.
+        let is_leaving =
+            !state.leads() || state.node.transferring().is_some() || state.is_retiring();
+        if is_leaving || backlog.saturating_add(wanted) <= WINDOW_MIN {
+            return wanted;
+        }
+        let pressure = self.pressure();
+        let progress = Progress {
+            now: state.now,
+            completed,
+            backlog,
+            capacity: driver.meter.capacity(Call::Apply),
+            delay: pressure.commit_time.get(),
+        };
+        pressure.command_window.grant(wanted, &progress, |size| size)
+    }
+
+    /// Returns whether the proposal has become an entry.
+    #[inline(always)]
+    fn append(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) -> bool {
+        let Proposal { draft, respond, arrived_at, .. } = proposal;
+        match self.gate.append(draft, driver.duties, driver.state) {
+            Ok(id) => {
+                driver.meter.proposed(id.index, arrived_at);
+                driver.callers.add_proposal(id, respond, driver.state);
+                if let Some(pressure) = &mut self.backpressure {
+                    pressure.commit_time.appended(id.index, driver.state.now);
+                }
+                true
+            }
+            Err(error) => {
+                respond.fail(error);
+                false
+            }
+        }
+    }
+
+    /// Lets a command wait, if there is memory for it. The intake has already checked the node's own limits.
+    #[cold]
+    fn hold_command(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) {
+        let ticket = proposal.ticket();
+        let throttle = &mut self.pressure().commands;
+        let load = throttle.load() + Load { count: 1, bytes: ticket.bytes };
+        let State { options, settings, .. } = &*driver.state;
+        let usable = |max| throttle.usable_part(max, &ticket);
+        let fits = load.count <= usable(options.requests_pending_max)
+            && (load.count == 1 || load.bytes <= usable(options.requests_pending_bytes_max))
+            && memory_bytes(load) <= usable(settings.waiting_bytes_max);
+        match fits {
+            true => throttle.hold(proposal, ticket),
+            false => self.refuse_command(proposal, driver),
+        }
+    }
+
+    pub(super) fn refuse_late_commands(&mut self, driver: &mut DriverParts<'_>) {
+        for late in self.pressure().commands.take_late(driver.state) {
+            self.refuse_command(late, driver);
+        }
+    }
+
+    fn refuse_command(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) {
+        match Gate::hold(driver.duties, driver.state) {
+            Some(hold) => self.gate.log_refusal(hold, driver.state),
+            None => self.pressure().overload.count_refusal(Call::Apply, driver),
+        }
+        proposal.respond.fail(ProposeError::Busy);
+    }
+}
+
+impl DriverParts<'_> {
+    /// Returns the index of the last entry that the machine has completed, and the number of entries after it.
+    pub(super) fn entries(&self) -> (u64, usize) {
+        let completed = self.applying.queue.applied().max(self.state.applied).0;
+        let backlog = self.state.node.last().index.0.saturating_sub(completed);
+        (completed, usize::try_from(backlog).unwrap_or(usize::MAX))
+    }
+}

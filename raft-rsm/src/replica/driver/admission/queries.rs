@@ -1,0 +1,100 @@
+//! Passes queries to the state machine. They have a window and a throttle of their own, so that commands and queries
+//! do not starve each other. Readiness probes and queries that wait for a change are not *plain*, and pass at once.
+
+use std::time::Duration;
+
+use super::throttle::{Source, Ticket};
+use super::window::{Progress, WINDOW_MIN};
+use super::{Admission, DriverParts};
+use crate::error::QueryError;
+use crate::replica::applier::{Query, QueryId};
+use crate::replica::metrics::Call;
+use crate::replica::request::Patience;
+use crate::replica::responder::Form;
+
+impl Admission {
+    /// Gives the applier queries that it could answer now, or lets them wait.
+    pub(crate) fn add_queries(&mut self, mut queries: Vec<Query>, driver: &mut DriverParts<'_>) {
+        let plain = queries.iter().filter(|query| query.is_plain()).count();
+        let is_behind = self.backpressure.as_ref().is_some_and(|it| it.queries.load().count > 0);
+        let room = if is_behind { 0 } else { self.room_for_queries(plain, driver) };
+        if room < plain {
+            let mut passed = 0;
+            let is_excess = |query: &mut Query| {
+                passed += usize::from(query.is_plain());
+                query.is_plain() && passed > room
+            };
+            queries.extract_if(.., is_excess).for_each(|query| self.hold_query(query, driver));
+        }
+        driver.applying.push_queries(queries);
+    }
+
+    /// Forgets the waiting queries that are not in `sorted`.
+    pub(crate) fn keep_queries(&mut self, sorted: &[QueryId]) {
+        if let Some(pressure) = &mut self.backpressure {
+            pressure.queries.retain(|query| query.is_among(sorted));
+        }
+    }
+
+    pub(super) fn release_queries(&mut self, driver: &mut DriverParts<'_>) {
+        let held = self.pressure().queries.load().count;
+        let room = self.room_for_queries(held, driver);
+        let released = std::iter::from_fn(|| self.pressure().queries.release());
+        let awaited = released.filter(|query| driver.callers.queries.is_awaited(query.id));
+        driver.applying.push_queries(awaited.take(room).collect());
+    }
+
+    fn room_for_queries(&mut self, wanted: usize, driver: &DriverParts<'_>) -> usize {
+        let are_few = driver.callers.pending().queries.count <= WINDOW_MIN;
+        // After `Busy`, a client of an earlier release would stay with a blocked machine.
+        if wanted == 0 || are_few || driver.duties.is_machine_blocked() {
+            return wanted;
+        }
+        let backlog = driver.applying.queue.plain_queries();
+        let capacity = driver.meter.capacity(Call::Query);
+        let progress = Progress {
+            now: driver.state.now,
+            completed: capacity.calls,
+            backlog,
+            capacity,
+            delay: Duration::ZERO,
+        };
+        // If the core's limits hold committed entries back, only a few commands follow each window of queries.
+        let divisor = if driver.state.is_behind() { 3 } else { 1 };
+        // The running query has left the applier's queue, but takes a place in the window.
+        let places = |size: usize| ((size - 1) / divisor).max(1);
+        self.pressure().query_window.grant(wanted, &progress, places)
+    }
+
+    #[cold]
+    fn hold_query(&mut self, query: Query, driver: &mut DriverParts<'_>) {
+        let source = driver.callers.queries.connection_of(query.id).map(Source::Connection);
+        let (patience, arrived_at) = match query.form {
+            // As for a forwarded command, the request timeout must cover the answer too.
+            Form::Value => (Patience::Forwarded, query.arrived_at),
+            Form::Encoded(_) => (Patience::Client, driver.state.now),
+        };
+        // The intake limits the bytes of all unanswered queries.
+        let ticket = Ticket { patience, source, arrived_at, bytes: 0 };
+        let throttle = &mut self.pressure().queries;
+        let count_max = throttle.usable_part(driver.state.options.queries_pending_max, &ticket);
+        match throttle.load().count < count_max {
+            true => throttle.hold(query, ticket),
+            false => self.refuse_query(query, driver),
+        }
+    }
+
+    pub(super) fn refuse_late_queries(&mut self, driver: &mut DriverParts<'_>) {
+        for late in self.pressure().queries.take_late(driver.state) {
+            // At its deadline, a query times out like any other.
+            if driver.state.now < late.deadline {
+                self.refuse_query(late, driver);
+            }
+        }
+    }
+
+    fn refuse_query(&mut self, query: Query, driver: &mut DriverParts<'_>) {
+        self.pressure().overload.count_refusal(Call::Query, driver);
+        driver.callers.queries.fail([query], &QueryError::Busy);
+    }
+}

@@ -1,0 +1,242 @@
+use std::sync::{Arc, Mutex};
+
+use raft_core::Node;
+
+use super::*;
+use crate::replica::driver::fixtures::*;
+use crate::replica::machine::Value;
+use crate::replica::metrics::{Call, Recorded};
+use crate::replica::request::Patience::{self, Client, Forwarded, Local};
+use crate::replica::responder::Proposer;
+use crate::sync::lock;
+
+/// A leader whose machine works only when the test says so.
+struct Stand {
+    admission: Admission,
+    state: State,
+    followers: Vec<Node>,
+    duties: Duties,
+    callers: Callers,
+    metrics: Arc<Mutex<Recorded>>,
+    receipts: Vec<Receipt<Value, ProposeError>>,
+}
+
+impl Stand {
+    fn new() -> Stand {
+        let (mut state, followers) = leader_with_followers();
+        let (callers, metrics, receipts) = Default::default();
+        let admission = Admission::new(false, &state);
+        let duties = duties(&mut state, None);
+        Stand { admission, state, followers, duties, callers, metrics, receipts }
+    }
+
+    fn with<T>(&mut self, call: impl FnOnce(&mut Admission, &mut DriverParts<'_>) -> T) -> T {
+        let Stand { state, duties, callers, .. } = self;
+        let applying = &mut ApplySchedule::default();
+        let meter = &mut Meter::new(Arc::clone(&self.metrics));
+        call(&mut self.admission, &mut DriverParts { state, duties, callers, applying, meter })
+    }
+
+    /// Proposes commands of 10 bytes, and returns the number of unapplied entries.
+    fn propose(&mut self, count: usize, patience: Patience) -> usize {
+        for (caller, receipt) in std::iter::repeat_with(caller).take(count) {
+            let respond = Proposer::Command(caller);
+            let arrived_at = self.state.now;
+            let proposal = Proposal { draft: command(10), respond, patience, arrived_at };
+            self.admission.add_command(proposal, &self.state);
+            self.receipts.push(receipt);
+        }
+        self.pass(Duration::ZERO)
+    }
+
+    /// Runs a round after `time`, and returns the number of unapplied entries.
+    fn pass(&mut self, time: Duration) -> usize {
+        self.state.now += time;
+        self.with(|admission, driver| {
+            admission.release_held(driver);
+            admission.release_due(driver);
+            driver.entries().1
+        })
+    }
+
+    /// Commits all entries, and applies `count` of them in the time `each`. Then runs a round.
+    fn apply(&mut self, count: usize, each: Duration) -> usize {
+        exchange(&mut self.state, &mut self.followers);
+        self.pass(Duration::ZERO);
+        for _ in 0..count {
+            self.state.now += each;
+            self.state.applied = self.state.applied.next();
+            lock(&self.metrics).timed(Call::Apply).capacity.add(1, each, self.state.now);
+        }
+        self.pass(Duration::ZERO)
+    }
+
+    /// Proposes and applies `count` cheap commands at a time, for a second.
+    fn serve_cheap_commands(&mut self, count: usize) {
+        for _ in 0..100 {
+            let mut backlog = self.propose(count, Local);
+            while backlog > 0 {
+                backlog = self.apply(backlog, Duration::ZERO);
+            }
+            self.pass(10 * MS);
+        }
+    }
+
+    /// Returns the number of commands that have got `Busy` since the last call.
+    fn refused(&mut self) -> usize {
+        self.receipts.extract_if(.., |it| it.error() == Some(ProposeError::Busy)).count()
+    }
+}
+
+#[test]
+fn window_grows_tenfold_while_a_cheap_burst_fills_it() {
+    let mut stand = Stand::new();
+    assert_eq!(stand.propose(1000, Local), 6);
+    assert_eq!([6, 62, 622].map(|count| stand.apply(count, Duration::ZERO)), [62, 622, 310]);
+}
+
+#[test]
+fn costly_burst_meets_a_window_that_the_callers_needed() {
+    let mut stand = Stand::new();
+    stand.serve_cheap_commands(20);
+    assert_eq!(stand.propose(1000, Local), 41);
+    assert_eq!(stand.apply(41, 50 * MS), 4, "100 ms of work, and two more");
+}
+
+#[test]
+fn window_closes_while_the_machine_is_idle() {
+    let mut stand = Stand::new();
+    stand.serve_cheap_commands(200);
+    stand.pass(500 * MS);
+    assert_eq!(stand.propose(1000, Local), 6);
+}
+
+#[test]
+fn window_stays_small_between_rare_long_commands() {
+    let mut stand = Stand::new();
+    stand.propose(1000, Local);
+    let mut backlog = stand.apply(1, 2 * SECOND);
+    for _ in 0..20 {
+        backlog = stand.apply(backlog, Duration::ZERO);
+    }
+    assert!(backlog < 10, "{backlog}");
+}
+
+#[test]
+fn refusal_comes_before_the_caller_gives_up_also_in_a_hold() {
+    for (patience, millis) in [(Client, 500), (Forwarded, 8000), (Local, 10_000)] {
+        let mut stand = Stand::new();
+        stand.state.is_founded = false;
+        stand.propose(1, patience);
+        stand.pass(millis * MS - LOOK_EACH);
+        assert_eq!(stand.refused(), 0);
+        assert_eq!((stand.pass(LOOK_EACH), stand.refused()), (0, 1));
+        assert_eq!(stand.state.refused.requests, 0, "a hold is no overload");
+    }
+}
+
+#[test]
+fn new_leader_holds_commands_until_its_state_is_loaded() {
+    let latest = crate::versions::LIBRARY;
+    for (library, is_behind, backlog) in [(0, false, 0), (latest, true, 0), (latest, false, 1)] {
+        let mut stand = Stand::new();
+        let term = stand.state.up_to_date_in.take();
+        stand.state.in_force.library = library;
+        stand.state.is_machine_behind = is_behind;
+        assert_eq!(stand.propose(1, Local), backlog);
+        stand.state.up_to_date_in = term;
+        assert_eq!(stand.pass(MS), 1);
+    }
+}
+
+#[test]
+fn queue_is_short_only_while_the_overload_lasts() {
+    let mut stand = Stand::new();
+    stand.propose(6, Local);
+    let mut next_second = || {
+        stand.propose(1, Local);
+        stand.pass(SECOND);
+        stand.refused()
+    };
+    let refused = [(); 23].map(|()| next_second());
+    assert_eq!(refused[..], [&[0; 9][..], &[1; 11], &[9, 1, 1]].concat());
+    stand.pass(SECOND);
+    stand.propose(1, Local);
+    stand.pass(9 * SECOND);
+    assert_eq!(stand.refused(), 1, "only the command from before the empty queue");
+}
+
+#[test]
+fn callers_take_turns() {
+    let mut stand = Stand::new();
+    stand.propose(100, Local);
+    stand.propose(1, Forwarded);
+    stand.propose(1, Client);
+    stand.apply(3, 30 * MS);
+    stand.apply(3, 30 * MS);
+    stand.pass(9 * SECOND);
+    assert_eq!(stand.refused(), 0);
+}
+
+#[test]
+fn caller_that_waits_long_leaves_memory_to_others() {
+    let limits: [fn(&mut State); 3] = [
+        |state| state.options_mut().requests_pending_max = 80,
+        |state| state.options_mut().requests_pending_bytes_max = 800,
+        |state| state.settings.waiting_bytes_max = memory_bytes(Load { count: 80, bytes: 800 }),
+    ];
+    for limit in limits {
+        let mut stand = Stand::new();
+        limit(&mut stand.state);
+        stand.propose(6 + 60, Local);
+        stand.pass(SECOND);
+        stand.propose(99, Local);
+        assert_eq!(stand.admission.load(), Load { count: 70, bytes: 700 });
+        stand.propose(99, Client);
+        assert_eq!((stand.admission.load().count, stand.refused()), (80, 2 * 89));
+    }
+}
+
+#[test]
+fn operation_waits_briefly_for_commands_and_moves_none() {
+    for (is_stalled, wait) in [(false, MS), (true, 500 * MS)] {
+        let mut stand = Stand::new();
+        stand.propose(50, Local);
+        let snapshot = Operation::Snapshot(caller().0);
+        assert!(stand.with(|it, driver| it.add_operation(snapshot, driver)).is_none());
+        assert_eq!(stand.pass(wait - MS), 6);
+        assert!(stand.admission.take_due_operation(stand.state.now).is_none());
+        if !is_stalled {
+            stand.apply(6, Duration::ZERO);
+        }
+        assert!(stand.admission.take_due_operation(stand.state.after(MS)).is_some());
+    }
+}
+
+#[test]
+fn overload_is_reported_only_if_refusals_last() {
+    for has_pauses in [false, true] {
+        let mut stand = Stand::new();
+        let is_reported = [(); 9].map(|()| {
+            stand.propose(20, Client);
+            let backlog = stand.apply(1, SECOND);
+            if has_pauses {
+                stand.apply(backlog, MS);
+            }
+            stand.admission.pressure().overload.reported().is_some()
+        });
+        assert!(stand.refused() > 0);
+        assert_eq!(is_reported.iter().position(|it| *it), (!has_pauses).then_some(5));
+    }
+}
+
+#[test]
+fn batch_waits_during_a_write_until_it_is_late_or_large() {
+    let mut stand = Stand::new();
+    assert_eq!(stand.propose(1, Local), 1);
+    stand.state.writing_since = Some(stand.state.now);
+    assert_eq!(stand.propose(1, Local), 1);
+    assert_eq!(stand.admission.load(), Load { count: 1, bytes: 10 });
+    assert_eq!(stand.pass(stand.state.options.batch_delay_max), 2);
+    assert_eq!(stand.propose(30_000, Local), 6);
+}

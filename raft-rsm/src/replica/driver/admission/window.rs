@@ -1,0 +1,144 @@
+//! Decides how many requests of one kind may be on their way to the state machine, or wait in its queue.
+//!
+//! Invariant: the window is only as large as the callers have just needed. Cheap and costly commands look alike
+//! until they are applied. Suppose that a fast machine had a window for all the cheap commands that it could
+//! complete. A burst of costly ones would then enter the log as a whole, and stop the service.
+//!
+//! So the window works like TCP's congestion window. It follows one *flight* at a time, which consists of the
+//! requests that were under way at one moment. The window is the smaller of two numbers:
+//!
+//! - Twice the largest recent flight that the machine has completed, or ten times while a burst fills the window.
+//!   This number fades with the wall time, so it is small after idleness or a stall.
+//! - The calls that fit into [`BACKLOG`] plus a commit. Their cost is that in the latest flight, or the mean of some
+//!   seconds if that is higher. The mean includes the rare long calls that a flight misses.
+
+use std::time::Duration;
+
+use raft_core::LogIndex;
+
+use super::capacity::{Capacity, faded};
+use crate::replica::driver::state::State;
+
+/// The work that may wait for the machine. Every read and every tick entry waits behind this work.
+const BACKLOG: Duration = Duration::from_millis(100);
+
+/// The machine needs one call to work on, and the next one ready. Each window has these places in addition.
+pub(super) const WINDOW_MIN: usize = 2;
+
+/// Unless the calls are slow, a burst begins with this many further places.
+const START: f64 = 4.0;
+
+/// While a burst fills the window, each flight multiplies it by this number.
+const BURST_GROWTH: f64 = 10.0;
+
+/// A flight is forgotten after this many times [`BACKLOG`] plus a commit, which is the usual limit of its time.
+const FLIGHTS_KEPT: u32 = 5;
+
+/// The state of the machine when requests want to enter the window.
+pub(super) struct Progress {
+    pub(super) now: Duration,
+    /// A running count of the requests that the machine has completed.
+    pub(super) completed: u64,
+    /// The requests in the window.
+    pub(super) backlog: usize,
+    pub(super) capacity: Capacity,
+    /// The time that a request needs to reach the machine, which would be idle if the window did not cover it.
+    pub(super) delay: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct Window {
+    flight: Option<Flight>,
+    /// The size of the largest recent flight, at the time `used_at`.
+    used: f64,
+    used_at: Duration,
+    /// The time of one call in the latest flight.
+    pace: Duration,
+    /// Whether requests have waited from the start to the end of the latest flight.
+    is_burst: bool,
+    /// The time of the latest grant, and whether it has left requests waiting.
+    granted_at: Duration,
+    is_full: bool,
+}
+
+struct Flight {
+    size: u64,
+    was_full: bool,
+    /// The counters at its start.
+    completed: u64,
+    calls: u64,
+    busy: Duration,
+}
+
+impl Window {
+    /// Returns how many of `wanted` requests may enter now. `places` says how much of the window they may use.
+    pub(super) fn grant(
+        &mut self,
+        wanted: usize,
+        progress: &Progress,
+        places: impl Fn(usize) -> usize,
+    ) -> usize {
+        let Progress { now, completed, backlog, capacity, delay } = *progress;
+        let time = BACKLOG.saturating_add(delay);
+        let kept = time.saturating_mul(FLIGHTS_KEPT);
+        self.end_flight(progress, kept);
+
+        let growth = if self.is_burst { BURST_GROWTH } else { 2.0 };
+        let by_use = growth * self.used * faded(now.saturating_sub(self.used_at), kept);
+        let by_cost = time.div_duration_f64(self.pace.max(capacity.pace()));
+        let size = (by_use.max(START).min(by_cost) as usize).saturating_add(WINDOW_MIN);
+        let granted = places(size).saturating_sub(backlog).min(wanted);
+
+        self.granted_at = now;
+        self.is_full = granted < wanted;
+        self.flight.get_or_insert(Flight {
+            size: (backlog + granted) as u64,
+            was_full: self.is_full,
+            completed,
+            calls: capacity.calls,
+            busy: capacity.busy,
+        });
+        granted
+    }
+
+    fn end_flight(&mut self, progress: &Progress, kept: Duration) {
+        let completed = |flight: &Flight| progress.completed.saturating_sub(flight.completed);
+        let has_ended = |it: &mut Flight| progress.backlog == 0 || completed(it) >= it.size;
+        let Some(flight) = self.flight.take_if(has_ended) else { return };
+        // The flight may have ended long ago, just after the previous grant.
+        let earlier = self.used * faded(self.granted_at.saturating_sub(self.used_at), kept);
+        self.used = earlier.max(completed(&flight).min(flight.size) as f64);
+        self.used_at = self.granted_at;
+        self.is_burst = flight.was_full && self.is_full;
+        let calls = u32::try_from(progress.capacity.calls - flight.calls).unwrap_or(u32::MAX);
+        let took = progress.capacity.busy - flight.busy;
+        self.pace = took.checked_div(calls).unwrap_or_default();
+    }
+}
+
+/// Measures the usual time from an append to its commit.
+#[derive(Default)]
+pub(super) struct CommitTime {
+    usual: Duration,
+    /// The entry whose commit is being timed, and the time of its append.
+    timed: Option<(LogIndex, Duration)>,
+}
+
+impl CommitTime {
+    pub(super) fn get(&self) -> Duration {
+        self.usual
+    }
+
+    pub(super) fn appended(&mut self, index: LogIndex, now: Duration) {
+        self.timed.get_or_insert((index, now));
+    }
+
+    pub(super) fn follow(&mut self, state: &State) {
+        self.timed.take_if(|_| !state.leads());
+        if let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= state.node.commit()) {
+            // The time rises gradually, because one stall of a disk must not open the window.
+            let rise_max = self.usual.saturating_mul(2).saturating_add(BACKLOG / 4);
+            self.usual = state.now.saturating_sub(since).min(rise_max);
+        }
+    }
+}
