@@ -113,10 +113,9 @@ pub struct Options {
     /// The most proposals and administrative requests that wait at this node for their responses.
     /// Default: 65,536. Beyond this limit, the node answers `Busy`.
     pub requests_pending_max: usize,
-    /// The most bytes of proposals that wait in the queue of the node's event loop. Default: 64
-    /// MiB. Beyond this limit, the node answers `Busy`. If no other proposal waits, the node
-    /// accepts a proposal of any size. Proposals that the event loop has taken from the queue have
-    /// their own limits in [`raft_core::Limits`].
+    /// The most bytes of proposals that wait at this node to enter the log. Default: 64 MiB. Beyond this limit,
+    /// the node answers `Busy`. If no other proposal waits, the node accepts a proposal of any size. Entries in
+    /// the log have their own limits in [`raft_core::Limits`].
     pub requests_pending_bytes_max: usize,
     /// The most queries that wait at this node for their responses. Default: 65,536. Beyond this
     /// limit, the node answers `Busy`.

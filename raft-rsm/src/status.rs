@@ -153,8 +153,8 @@ pub struct Status {
     /// The node keeps running, because other voters had not confirmed the first run. Releases up to 0.1.4 send `None`.
     #[serde(default, with = "crate::Since::<7>")]
     pub replay_differs_at: Option<LogIndex>,
-    /// Set while the node refuses requests because its state machine cannot keep up, and for five seconds after the
-    /// last refusal. Releases up to 0.1.4 send `None`.
+    /// Set once the node has refused requests for five seconds because its state machine cannot keep up, until five
+    /// seconds after the last refusal. Releases up to 0.1.4 send `None`.
     #[serde(default, with = "crate::Since::<7>")]
     pub overload: Option<Box<Overload>>,
 }

@@ -196,7 +196,7 @@ impl HostOptions {
     /// Sets the budget for the log entries that all replicas keep in memory. Default: 512 MiB. Once half of
     /// the budget is used, the replicas begin to evict durable entries from memory. Once the budget is
     /// exceeded, they accept no entries until the disk has caught up, and proposals fail with
-    /// [`crate::ProposeError::Busy`].
+    /// [`crate::ProposeError::Busy`]. Commands that wait for a busy state machine count too, and may take half.
     pub fn tail_bytes_max(self, tail_bytes_max: usize) -> HostOptions {
         HostOptions { tail_bytes_max, ..self }
     }

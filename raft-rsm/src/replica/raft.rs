@@ -438,11 +438,12 @@ impl<M: StateMachine> Raft<M> {
     /// Stops the replica. Returns when no part of it runs any more, or after
     /// [`Options::shutdown_timeout`].
     ///
-    /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership.
+    /// The node first completes the commands of its [`Forwarding`]. A leader then gives the commands that wait
+    /// for its state machine up to 500 ms, and transfers its leadership.
     /// A present or former leader answers the commands that it has accepted. If it has answered commands that
     /// are not yet durable on its own disk, it also finishes writing them. Each of these steps takes at most
-    /// one election timeout. The only voter of a cluster has no successor, so it answers the commands in its
-    /// log itself, for up to another `shutdown_timeout`. Then all callers that still wait are answered at
+    /// one election timeout. The only voter of a cluster has no successor, so it answers its commands
+    /// itself, for up to another `shutdown_timeout`. Then all callers that still wait are answered at
     /// once, and the work in progress is ended.
     pub async fn shutdown(&self) {
         self.erased().begin_shutdown();

@@ -37,7 +37,7 @@ mod queries;
 mod throttle;
 mod window;
 
-use std::mem;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft_core::Entry;
@@ -47,7 +47,6 @@ pub(crate) use self::capacity::Capacity;
 pub(super) use self::commands::Proposal;
 pub(super) use self::gate::Gate;
 pub(super) use self::operations::Operation;
-use self::operations::Operations;
 use self::overload::OverloadReport;
 use self::throttle::Throttle;
 use self::window::{CommitTime, Window};
@@ -59,6 +58,7 @@ use super::state::State;
 use crate::error::ProposeError;
 use crate::replica::applier::Query;
 use crate::replica::intake::Load;
+use crate::replica::request::Refusal;
 use crate::status::Status;
 
 /// While requests wait, the driver looks for late ones at this interval. It looks for room in each round.
@@ -78,18 +78,13 @@ struct Backpressure {
     commit_time: CommitTime,
     queries: Throttle<Query>,
     query_window: Window,
-    operations: Operations,
-    overload: OverloadReport,
+    /// Each operation that waits behind the commands, with the end of its wait.
+    operations: VecDeque<(Operation, Duration)>,
+    /// Whether a shutdown is among them, so that new commands get `Stopped`.
+    awaits_shutdown: bool,
+    report: OverloadReport,
     /// The time of the next look for late requests.
     look_at: Duration,
-    /// Whether the machine has completed a request since the last round, while others wait.
-    may_have_room: bool,
-}
-
-impl Backpressure {
-    fn holds_requests(&self) -> bool {
-        self.commands.load().count + self.queries.load().count + self.operations.len() > 0
-    }
 }
 
 /// The other parts of the driver, which get the admitted requests.
@@ -110,33 +105,28 @@ impl Admission {
     /// Returns the number of the commands and operations that wait here, and the size of these commands.
     pub(super) fn load(&self) -> Load {
         let Some(it) = &self.backpressure else { return self.batch.load() };
-        self.batch.load() + it.commands.load() + Load { count: it.operations.len(), bytes: 0 }
+        self.batch.load() + it.commands.load + Load { count: it.operations.len(), bytes: 0 }
     }
 
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
         let batch_at = self.batch.next_deadline(&self.gate, state);
         let Some(it) = &self.backpressure else { return batch_at };
-        batch_at.min(if it.holds_requests() { it.look_at } else { it.overload.next_deadline() })
+        let own_at = if self.holds_requests() { Some(it.look_at) } else { it.report.ends_at };
+        own_at.map_or(batch_at, |at| at.min(batch_at))
     }
 
     pub(super) fn publish(&self, status: &mut Status) {
-        let overload = self.backpressure.as_ref().and_then(|it| it.overload.reported());
+        let overload = self.backpressure.as_ref().and_then(|it| it.report.overload);
         if status.overload.as_deref() != overload.as_ref() {
             status.overload = overload.map(Box::new);
         }
     }
 
-    /// Records that the machine has completed requests. Returns whether a round must follow.
-    pub(super) fn note_answers(&mut self) -> bool {
-        self.backpressure.as_mut().is_some_and(|it| {
-            it.may_have_room = it.holds_requests();
-            it.may_have_room
+    /// Returns whether requests wait for the state machine.
+    pub(super) fn holds_requests(&self) -> bool {
+        self.backpressure.as_ref().is_some_and(|it| {
+            it.commands.load.count + it.queries.load.count + it.operations.len() > 0
         })
-    }
-
-    /// Returns whether [`Admission::note_answers`] has asked for a round.
-    pub(super) fn take_may_have_room(&mut self) -> bool {
-        self.backpressure.as_mut().is_some_and(|it| mem::take(&mut it.may_have_room))
     }
 
     /// Refuses the requests that have waited too long, and passes on those for which the machine has room.
@@ -144,12 +134,15 @@ impl Admission {
     pub(super) fn release_held(&mut self, driver: &mut DriverParts<'_>) {
         let Some(pressure) = &mut self.backpressure else { return };
         pressure.commit_time.follow(driver.state);
-        pressure.overload.expire(driver);
-        if !pressure.holds_requests() {
+        pressure.report.expire(driver.state);
+        if pressure.commands.load.count + driver.entries().1 == 0 {
+            pressure.commands.end_overload();
+        }
+        if !self.holds_requests() {
             return;
         }
-        if pressure.look_at <= driver.state.now {
-            pressure.look_at = driver.state.after(LOOK_EACH);
+        if self.pressure().look_at <= driver.state.now {
+            self.pressure().look_at = driver.state.after(LOOK_EACH);
             self.refuse_late_commands(driver);
             self.refuse_late_queries(driver);
         }
@@ -167,7 +160,11 @@ impl Admission {
         while let Some(proposal) = pressure.commands.release() {
             proposal.respond.fail(ProposeError::Stopped);
         }
-        pressure.operations.stop();
+        for (operation, _) in pressure.operations.drain(..) {
+            if let Operation::Request(request) = operation {
+                request.refuse(Refusal::Stopped);
+            }
+        }
     }
 
     fn pressure(&mut self) -> &mut Backpressure {

@@ -117,6 +117,8 @@ fn write_on_a_long_link_does_not_wait_for_earlier_ones() {
             let proposed = harness.cluster.propose(leader, write);
             async move { _ = proposed.await.unwrap() }
         };
+        // After an idle time, the leader's window for commands first has to grow.
+        times(&harness, (500, MS / 3), write).await;
         let mean = mean(&times(&harness, (500, MS / 3), write).await);
         assert!(mean < round_trip * 11 / 10, "{mean:?}");
     };

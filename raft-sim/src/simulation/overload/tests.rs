@@ -221,6 +221,8 @@ fn status_shows_overload_only_while_it_lasts() {
         load.during(&[Path::Client], COST * 2, cluster.sleep(SECOND)).await;
         assert_eq!(overload(), None);
         load.during(&[Path::Client], COST / 2, cluster.sleep(2 * SECOND)).await;
+        assert_eq!(overload(), None, "it may still be a burst");
+        load.during(&[Path::Client], COST / 2, cluster.sleep(6 * SECOND)).await;
         assert!(overload().unwrap().command_time.unwrap().abs_diff(COST) < COST / 10);
         load.drain().await;
         cluster.sleep(6 * SECOND).await;

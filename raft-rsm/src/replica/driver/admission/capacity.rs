@@ -7,10 +7,10 @@ const MEAN_KEPT: Duration = Duration::from_secs(4);
 
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Capacity {
-    /// All calls so far, and the time that they have taken.
+    /// All calls so far, and the time that they have taken, with the work between them.
     pub(super) calls: u64,
     pub(super) busy: Duration,
-    /// The same within [`MEAN_KEPT`] before `updated_at`. This time includes the work between the calls.
+    /// The same within [`MEAN_KEPT`] before `updated_at`.
     recent_calls: f64,
     recent_seconds: f64,
     updated_at: Duration,
@@ -19,10 +19,8 @@ pub(crate) struct Capacity {
 impl Capacity {
     /// Records that the machine has completed `calls`, perhaps none, in the time `took`, which has ended at `now`.
     pub(crate) fn add(&mut self, calls: u32, took: Duration, now: Duration) {
-        if calls > 0 {
-            self.calls += u64::from(calls);
-            self.busy = self.busy.saturating_add(took);
-        }
+        self.calls += u64::from(calls);
+        self.busy = self.busy.saturating_add(took);
         let kept = faded(now.saturating_sub(self.updated_at), MEAN_KEPT);
         self.recent_calls = self.recent_calls * kept + f64::from(calls);
         // A stall says little about the next calls.

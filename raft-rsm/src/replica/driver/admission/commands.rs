@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::gate::Gate;
-use super::throttle::{Source, Ticket};
+use super::throttle::{Caller, Source, Ticket};
 use super::window::{Progress, WINDOW_MIN};
 use super::{Admission, DriverParts, memory_bytes};
 use crate::codec::payload::{Content, Draft, Payload};
@@ -40,13 +40,13 @@ impl Proposal {
             // All callers at a node share its connection.
             Patience::Forwarded | Patience::Local => session.or(connection),
         };
-        Ticket { patience, source, arrived_at, bytes: self.len_bytes() }
+        Ticket { caller: Caller { patience, source }, arrived_at, bytes: self.len_bytes() }
     }
 }
 
 impl Admission {
     pub(crate) fn add_command(&mut self, proposal: Proposal, state: &State) {
-        if self.backpressure.as_ref().is_some_and(|it| it.operations.has_shutdown()) {
+        if self.backpressure.as_ref().is_some_and(|it| it.awaits_shutdown) {
             return proposal.respond.fail(ProposeError::Stopped);
         }
         self.gate.command_arrived(state);
@@ -79,7 +79,7 @@ impl Admission {
     }
 
     pub(super) fn held_commands(&self) -> usize {
-        self.backpressure.as_ref().map_or(0, |it| it.commands.load().count)
+        self.backpressure.as_ref().map_or(0, |it| it.commands.load.count)
     }
 
     pub(super) fn release_commands(&mut self, driver: &mut DriverParts<'_>) {
@@ -108,7 +108,7 @@ impl Admission {
             completed,
             backlog,
             capacity: driver.meter.capacity(Call::Apply),
-            delay: pressure.commit_time.get(),
+            delay: pressure.commit_time.usual,
         };
         pressure.command_window.grant(wanted, &progress, |size| size)
     }
@@ -138,7 +138,7 @@ impl Admission {
     fn hold_command(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) {
         let ticket = proposal.ticket();
         let throttle = &mut self.pressure().commands;
-        let load = throttle.load() + Load { count: 1, bytes: ticket.bytes };
+        let load = throttle.load + Load { count: 1, bytes: ticket.bytes };
         let State { options, settings, .. } = &*driver.state;
         let usable = |max| throttle.usable_part(max, &ticket);
         let fits = load.count <= usable(options.requests_pending_max)
@@ -159,7 +159,7 @@ impl Admission {
     fn refuse_command(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) {
         match Gate::hold(driver.duties, driver.state) {
             Some(hold) => self.gate.log_refusal(hold, driver.state),
-            None => self.pressure().overload.count_refusal(Call::Apply, driver),
+            None => self.pressure().report.count_refusal(Call::Apply, driver),
         }
         proposal.respond.fail(ProposeError::Busy);
     }

@@ -1,78 +1,57 @@
 //! Reports an overload, in the log and in the status, once the refusals have lasted.
 //!
-//! A client repeats a refused request, so a few refusals are a normal part of a burst that succeeds.
+//! A client repeats a refused request, so a few refusals are a normal part of a burst that succeeds. Requests also
+//! wait if the cluster cannot commit. In neither case is the state machine busy for long.
 
 use std::time::Duration;
 
 use super::DriverParts;
+use crate::replica::driver::state::State;
 use crate::replica::metrics::Call;
 use crate::status::Overload;
 
-/// An overload begins once the node has refused requests for this time, without a pause of its machine. It ends
-/// once the node has refused nothing for this time.
+/// An overload begins once the node has refused requests for this time, with its machine mostly busy. It ends once
+/// the node has refused nothing for this time.
 const PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct OverloadReport(Option<Refusals>);
-
-struct Refusals {
-    first_at: Duration,
-    last_at: Duration,
-    overload: Overload,
-}
-
-impl Refusals {
-    fn have_lasted(&self) -> bool {
-        self.last_at.saturating_sub(self.first_at) >= PERIOD
-    }
+pub(super) struct OverloadReport {
+    pub(super) overload: Option<Overload>,
+    /// The time of the first refusal in this period, and the machine's busy time until then.
+    first: Option<(Duration, Duration)>,
+    pub(super) ends_at: Option<Duration>,
 }
 
 impl OverloadReport {
-    pub(super) fn reported(&self) -> Option<Overload> {
-        self.0.as_ref().filter(|it| it.have_lasted()).map(|it| it.overload)
-    }
-
-    pub(super) fn next_deadline(&self) -> Duration {
-        self.0.as_ref().map_or(Duration::MAX, |it| it.last_at.saturating_add(PERIOD))
-    }
-
     pub(super) fn count_refusal(&mut self, call: Call, driver: &mut DriverParts<'_>) {
-        let state = &mut *driver.state;
+        let DriverParts { state, meter, .. } = driver;
         state.refused.requests += 1;
-        let pace = driver.meter.capacity(call).pace();
-        // Commands also wait if the cluster cannot commit. That is no overload of the machine.
-        if pace.is_zero() || (call == Call::Apply && state.applied >= state.node.commit()) {
-            return;
-        }
-        let overload = Overload { command_time: None, query_time: None };
-        let refusals =
-            self.0.get_or_insert(Refusals { first_at: state.now, last_at: state.now, overload });
-        let had_lasted = refusals.have_lasted();
-        refusals.last_at = state.now;
-        match call {
-            Call::Apply => refusals.overload.command_time = Some(pace),
-            Call::Query => refusals.overload.query_time = Some(pace),
-        }
-        if refusals.have_lasted() && !had_lasted {
+        self.ends_at = Some(state.after(PERIOD));
+        let busy = meter.capacity(Call::Apply).busy + meter.capacity(Call::Query).busy;
+        let pace = meter.capacity(call).pace();
+        self.first.get_or_insert((state.now, busy));
+        if let Some((since, before)) = self.first.take_if(|(at, _)| *at + PERIOD <= state.now)
+            && busy - before >= (state.now - since) / 2
+            && self.overload.is_none()
+        {
+            self.overload = Some(Overload { command_time: None, query_time: None });
             tracing::warn!(
                 node = %state.node.id(), call = call.name(), mean_time = ?pace,
                 "overloaded: requests arrive faster than the state machine completes them, so the node refuses some; \
                  send fewer, or make this call faster"
             );
         }
+        match (&mut self.overload, call) {
+            (Some(overload), Call::Apply) => overload.command_time = Some(pace),
+            (Some(overload), Call::Query) => overload.query_time = Some(pace),
+            (None, _) => {}
+        }
     }
 
-    pub(super) fn expire(&mut self, driver: &DriverParts<'_>) {
-        let Some(refusals) = &self.0 else { return };
-        let is_calm = self.next_deadline() <= driver.state.now;
-        let (_, backlog) = driver.entries();
-        let has_queries = driver.callers.pending().queries.count > 0;
-        let is_busy = backlog > 0 || (has_queries && refusals.overload.query_time.is_some());
-        if is_calm && refusals.have_lasted() {
-            tracing::info!(node = %driver.state.node.id(), "no longer overloaded");
-        }
-        if is_calm || !(is_busy || refusals.have_lasted()) {
-            self.0 = None;
+    pub(super) fn expire(&mut self, state: &State) {
+        let is_over = self.ends_at.is_some_and(|at| at <= state.now);
+        if is_over && std::mem::take(self).overload.is_some() {
+            tracing::info!(node = %state.node.id(), "no longer overloaded");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::throttle::{Source, Ticket};
+use super::throttle::{Caller, Source, Ticket};
 use super::window::{Progress, WINDOW_MIN};
 use super::{Admission, DriverParts};
 use crate::error::QueryError;
@@ -16,7 +16,7 @@ impl Admission {
     /// Gives the applier queries that it could answer now, or lets them wait.
     pub(crate) fn add_queries(&mut self, mut queries: Vec<Query>, driver: &mut DriverParts<'_>) {
         let plain = queries.iter().filter(|query| query.is_plain()).count();
-        let is_behind = self.backpressure.as_ref().is_some_and(|it| it.queries.load().count > 0);
+        let is_behind = self.backpressure.as_ref().is_some_and(|it| it.queries.load.count > 0);
         let room = if is_behind { 0 } else { self.room_for_queries(plain, driver) };
         if room < plain {
             let mut passed = 0;
@@ -37,7 +37,7 @@ impl Admission {
     }
 
     pub(super) fn release_queries(&mut self, driver: &mut DriverParts<'_>) {
-        let held = self.pressure().queries.load().count;
+        let held = self.pressure().queries.load.count;
         let room = self.room_for_queries(held, driver);
         let released = std::iter::from_fn(|| self.pressure().queries.release());
         let awaited = released.filter(|query| driver.callers.queries.is_awaited(query.id));
@@ -75,10 +75,10 @@ impl Admission {
             Form::Encoded(_) => (Patience::Client, driver.state.now),
         };
         // The intake limits the bytes of all unanswered queries.
-        let ticket = Ticket { patience, source, arrived_at, bytes: 0 };
+        let ticket = Ticket { caller: Caller { patience, source }, arrived_at, bytes: 0 };
         let throttle = &mut self.pressure().queries;
         let count_max = throttle.usable_part(driver.state.options.queries_pending_max, &ticket);
-        match throttle.load().count < count_max {
+        match throttle.load.count < count_max {
             true => throttle.hold(query, ticket),
             false => self.refuse_query(query, driver),
         }
@@ -94,7 +94,7 @@ impl Admission {
     }
 
     fn refuse_query(&mut self, query: Query, driver: &mut DriverParts<'_>) {
-        self.pressure().overload.count_refusal(Call::Query, driver);
+        self.pressure().report.count_refusal(Call::Query, driver);
         driver.callers.queries.fail([query], &QueryError::Busy);
     }
 }

@@ -7,6 +7,7 @@ use crate::replica::driver::fixtures::*;
 use crate::replica::machine::Value;
 use crate::replica::metrics::{Call, Recorded};
 use crate::replica::request::Patience::{self, Client, Forwarded, Local};
+use crate::replica::request::Request;
 use crate::replica::responder::Proposer;
 use crate::sync::lock;
 
@@ -160,10 +161,11 @@ fn queue_is_short_only_while_the_overload_lasts() {
     };
     let refused = [(); 23].map(|()| next_second());
     assert_eq!(refused[..], [&[0; 9][..], &[1; 11], &[9, 1, 1]].concat());
-    stand.pass(SECOND);
-    stand.propose(1, Local);
+    stand.apply(6, MS);
+    stand.apply(1, MS);
+    stand.propose(99, Local);
     stand.pass(9 * SECOND);
-    assert_eq!(stand.refused(), 1, "only the command from before the empty queue");
+    assert_eq!(stand.refused(), 0, "the machine has run out of commands");
 }
 
 #[test]
@@ -202,7 +204,7 @@ fn operation_waits_briefly_for_commands_and_moves_none() {
     for (is_stalled, wait) in [(false, MS), (true, 500 * MS)] {
         let mut stand = Stand::new();
         stand.propose(50, Local);
-        let snapshot = Operation::Snapshot(caller().0);
+        let snapshot = Operation::Request(Request::Snapshot(caller().0));
         assert!(stand.with(|it, driver| it.add_operation(snapshot, driver)).is_none());
         assert_eq!(stand.pass(wait - MS), 6);
         assert!(stand.admission.take_due_operation(stand.state.now).is_none());
@@ -219,11 +221,10 @@ fn overload_is_reported_only_if_refusals_last() {
         let mut stand = Stand::new();
         let is_reported = [(); 9].map(|()| {
             stand.propose(20, Client);
-            let backlog = stand.apply(1, SECOND);
-            if has_pauses {
-                stand.apply(backlog, MS);
-            }
-            stand.admission.pressure().overload.reported().is_some()
+            let took = if has_pauses { 400 * MS } else { SECOND };
+            stand.apply(1, took);
+            stand.pass(SECOND - took);
+            stand.admission.pressure().report.overload.is_some()
         });
         assert!(stand.refused() > 0);
         assert_eq!(is_reported.iter().position(|it| *it), (!has_pauses).then_some(5));

@@ -6,7 +6,7 @@
 //! - A [`Patience::Client`] waits briefly, because a client repeats a refused request by itself.
 //! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds. Once they
 //!   have been late for as long again, the overload lasts. A long queue then only delays the successes, so requests
-//!   wait briefly until this queue is empty.
+//!   wait briefly. This ends once the machine runs out of commands, or none has been late for the same time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -31,21 +31,28 @@ pub(super) enum Source {
 }
 
 /// Tells callers apart, as far as the node can. The requests of one caller become late in their order.
-type Caller = (Patience, Option<Source>);
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Caller {
+    pub(super) patience: Patience,
+    pub(super) source: Option<Source>,
+}
 
 #[derive(Copy, Clone, Debug)]
 pub(super) struct Ticket {
-    pub(super) patience: Patience,
-    pub(super) source: Option<Source>,
+    pub(super) caller: Caller,
     /// On the runtime's clock.
     pub(super) arrived_at: Duration,
     pub(super) bytes: usize,
 }
 
 impl Ticket {
+    fn queue(&self) -> usize {
+        usize::from(self.caller.patience == Patience::Client)
+    }
+
     fn wait_max(&self, request_timeout: Duration, is_lasting: bool) -> Duration {
         let in_time = request_timeout - request_timeout / ANSWER_PART;
-        match self.patience {
+        match self.caller.patience {
             Patience::Client => CLIENT_WAIT_MAX.min(in_time),
             Patience::Forwarded | Patience::Local if is_lasting => request_timeout / LASTING_PART,
             Patience::Forwarded => in_time,
@@ -73,93 +80,82 @@ impl<T> Queue<T> {
         }
         first
     }
-
-    fn take_late(&mut self, is_late: impl Fn(&Ticket) -> bool, late: &mut Vec<(Ticket, T)>) {
-        self.lists.retain(|_, list| {
-            late.extend(list.drain(..list.iter().take_while(|(it, _)| is_late(it)).count()));
-            !list.is_empty()
-        });
-    }
 }
 
 pub(super) struct Throttle<T> {
-    clients: Queue<T>,
-    others: Queue<T>,
-    is_turn_of_clients: bool,
-    load: Load,
-    /// The first and the latest time at which a request in `others` was late, since that queue was last empty.
+    /// Indexed by [`Ticket::queue`].
+    queues: [Queue<T>; 2],
+    /// The queue that had the latest turn.
+    served: usize,
+    pub(super) load: Load,
+    /// The first and the latest time at which a request other than a client's was late, in the present overload.
     late_at: Option<(Duration, Duration)>,
 }
 
 impl<T> Default for Throttle<T> {
     fn default() -> Throttle<T> {
-        let [clients, others] = [(); 2].map(|()| Queue { lists: BTreeMap::new(), served: None });
-        Throttle {
-            clients,
-            others,
-            is_turn_of_clients: false,
-            load: Load::default(),
-            late_at: None,
-        }
+        let queues = [(); 2].map(|()| Queue { lists: BTreeMap::new(), served: None });
+        Throttle { queues, served: 0, load: Load::default(), late_at: None }
     }
 }
 
 impl<T> Throttle<T> {
-    pub(super) fn load(&self) -> Load {
-        self.load
-    }
-
     /// Returns how much of a limit on memory may be in use with this request. A caller whose requests already wait
     /// long leaves an eighth to the other callers and to operators.
     pub(super) fn usable_part(&self, max: usize, ticket: &Ticket) -> usize {
-        let queue = if ticket.patience == Patience::Client { &self.clients } else { &self.others };
-        let first = queue.lists.get(&(ticket.patience, ticket.source)).and_then(VecDeque::front);
+        let list = self.queues[ticket.queue()].lists.get(&ticket.caller);
+        let first = list.and_then(VecDeque::front);
         let waited = first.map(|(it, _)| ticket.arrived_at.saturating_sub(it.arrived_at));
         if waited >= Some(CLIENT_WAIT_MAX) { max - max / 8 } else { max }
     }
 
     pub(super) fn hold(&mut self, request: T, ticket: Ticket) {
-        self.late_at.take_if(|_| self.others.lists.is_empty());
         self.load.add(ticket.bytes);
-        let queue = match ticket.patience {
-            Patience::Client => &mut self.clients,
-            Patience::Forwarded | Patience::Local => &mut self.others,
-        };
-        let list = queue.lists.entry((ticket.patience, ticket.source)).or_default();
+        let list = self.queues[ticket.queue()].lists.entry(ticket.caller).or_default();
         list.push_back((ticket, request));
     }
 
     /// Returns the next request for the machine.
     pub(super) fn release(&mut self) -> Option<T> {
-        self.is_turn_of_clients = !self.is_turn_of_clients;
-        let (ticket, request) = match self.is_turn_of_clients {
-            true => self.clients.pop().or_else(|| self.others.pop()),
-            false => self.others.pop().or_else(|| self.clients.pop()),
-        }?;
+        self.served ^= 1;
+        let next = self.queues[self.served].pop();
+        let (ticket, request) = next.or_else(|| self.queues[self.served ^ 1].pop())?;
         self.load.remove(ticket.bytes);
         Some(request)
     }
 
     /// Returns the requests that have waited too long, and must be refused. It looks at each caller.
     pub(super) fn take_late(&mut self, state: &State) -> Vec<T> {
+        let now = state.now;
         let timeout = state.options.request_timeout;
+        self.late_at.take_if(|(_, last)| now.saturating_sub(*last) >= timeout);
         let is_lasting =
             self.late_at.is_some_and(|(first, last)| last.saturating_sub(first) >= timeout);
-        let is_late = |it: &Ticket| {
-            state.now.saturating_sub(it.arrived_at) >= it.wait_max(timeout, is_lasting)
+        let is_late = |(it, _): &&(Ticket, T)| {
+            now.saturating_sub(it.arrived_at) >= it.wait_max(timeout, is_lasting)
         };
         let mut late = Vec::new();
-        self.others.take_late(is_late, &mut late);
-        if !late.is_empty() {
-            self.late_at.get_or_insert((state.now, state.now)).1 = state.now;
+        for queue in &mut self.queues {
+            queue.lists.retain(|_, list| {
+                for (ticket, request) in list.drain(..list.iter().take_while(is_late).count()) {
+                    if ticket.caller.patience != Patience::Client {
+                        self.late_at.get_or_insert((now, now)).1 = now;
+                    }
+                    self.load.remove(ticket.bytes);
+                    late.push(request);
+                }
+                !list.is_empty()
+            });
         }
-        self.clients.take_late(is_late, &mut late);
-        late.iter().for_each(|(ticket, _)| self.load.remove(ticket.bytes));
-        late.into_iter().map(|(_, request)| request).collect()
+        late
+    }
+
+    pub(super) fn end_overload(&mut self) {
+        self.late_at = None;
     }
 
     pub(super) fn retain(&mut self, keeps: impl Fn(&T) -> bool) {
-        for queue in [&mut self.clients, &mut self.others] {
+        for queue in &mut self.queues {
             queue.lists.retain(|_, list| {
                 let dropped = list.iter().filter(|(_, request)| !keeps(request));
                 dropped.for_each(|(ticket, _)| self.load.remove(ticket.bytes));

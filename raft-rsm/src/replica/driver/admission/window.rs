@@ -91,6 +91,8 @@ impl Window {
 
         self.granted_at = now;
         self.is_full = granted < wanted;
+        // Only a flight that contains the first requests of a burst shows what they cost.
+        self.flight.take_if(|flight| self.is_full && !flight.was_full);
         self.flight.get_or_insert(Flight {
             size: (backlog + granted) as u64,
             was_full: self.is_full,
@@ -119,16 +121,12 @@ impl Window {
 /// Measures the usual time from an append to its commit.
 #[derive(Default)]
 pub(super) struct CommitTime {
-    usual: Duration,
+    pub(super) usual: Duration,
     /// The entry whose commit is being timed, and the time of its append.
     timed: Option<(LogIndex, Duration)>,
 }
 
 impl CommitTime {
-    pub(super) fn get(&self) -> Duration {
-        self.usual
-    }
-
     pub(super) fn appended(&mut self, index: LogIndex, now: Duration) {
         self.timed.get_or_insert((index, now));
     }

@@ -25,13 +25,16 @@ fn leader_without_priorities_tells_the_chosen_node() {
 fn leader_stops_after_the_handover_and_a_follower_at_once() {
     let mut callers = Callers::default();
     let mut state = follower();
-    assert_eq!(duties(&mut state, None).shut_down(&mut state, &callers), Err(StopReason::Shutdown));
+    assert_eq!(
+        duties(&mut state, None).shut_down(state.now, &mut state, &callers),
+        Err(StopReason::Shutdown)
+    );
 
     let (mut state, mut others) = leader_with_followers();
     let mut duties = duties(&mut state, None);
     let (caller, mut receipt) = caller();
     duties.transfer(Some(NodeId(3)), caller, &mut state, &mut callers);
-    assert_eq!(duties.shut_down(&mut state, &callers), Ok(()));
+    assert_eq!(duties.shut_down(state.now, &mut state, &callers), Ok(()));
     assert_eq!(duties.shutdown.next_deadline(), state.after(state.election_timeout()));
     assert_eq!(duties.settle(&state, &mut callers), Ok(()));
     exchange(&mut state, &mut others);
