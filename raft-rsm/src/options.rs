@@ -26,8 +26,9 @@ pub struct Options {
     /// With a large state, the log may grow further: see [`Options::snapshot_log_ratio`]. A state machine
     /// with a database saves its state after this many bytes of log instead.
     ///
-    /// While both options have their defaults, the node also takes a snapshot after ten seconds of `apply`, so that
-    /// a restart is short. These snapshots take at most a tenth of its time, and do not shorten the log.
+    /// Unless one of the two options is above its default, the node also takes a snapshot after ten seconds of
+    /// `apply`, so that a restart is short. These snapshots take at most a tenth of its time, and do not shorten the
+    /// log. They stop until the next start once a snapshot has held up commands.
     pub snapshot_log_bytes: u64,
     /// Between two snapshots, the log may grow by this many times the size of the last snapshot, if that is
     /// more than `snapshot_log_bytes`. Default: 2. Must be at least 1.

@@ -25,7 +25,7 @@ const PERSISTENT: &str = "OrdMap";
 const COPIED: &str = "BTreeMap";
 
 /// Filling the state can take long enough for a snapshot, whose memory would then count as the state's.
-/// Any threshold other than the default switches off the snapshots after ten seconds of `apply`.
+/// A threshold above the default switches off the snapshots after ten seconds of `apply`.
 const ONLY_REQUESTED_SNAPSHOTS: [&str; 2] = ["--snapshot-log-bytes", "17MiB"];
 
 const WAIT_MAX: Duration = Duration::from_secs(4000);

@@ -103,7 +103,7 @@ impl Setup {
             divergence_check_entries: *random.choose(&[2, 8, 8, 1024]),
             ..Setup::plain(hosts)
         };
-        // A snapshot by time needs the default thresholds, and ten seconds of work without a restart.
+        // A snapshot by time needs a log that stays below its threshold, and ten seconds of work without a restart.
         if setup.busy_for > Duration::from_secs(10) && random.chance(0.3) {
             setup.has_slow_machines = true;
             setup.snapshot_log_bytes = Options::new(NodeId(1)).snapshot_log_bytes;

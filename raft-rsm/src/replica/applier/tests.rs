@@ -19,6 +19,7 @@ use crate::runtime::ThreadRuntime;
 use crate::storage::MemoryStorage;
 use crate::{Context, SnapshotView, StateMachine};
 
+mod copies;
 mod versions;
 
 /// The appliers in these tests report a checksum, a [`ChecksumPoint`], after every third entry.

@@ -73,12 +73,22 @@ fn restart_after_long_work_is_short() {
 }
 
 #[test]
-fn long_work_causes_no_snapshot_with_other_thresholds() {
+fn long_work_causes_no_snapshot_with_raised_thresholds() {
     let changes: [fn(&mut Options); 2] =
         [|options| options.snapshot_log_bytes += 1, |options| options.snapshot_log_ratio += 1];
     for change in changes {
         let report = slow(1, change, |cluster| async move { work(&cluster, 0..25).await });
         assert_eq!(report.counts.snapshots_stored, 0);
+    }
+}
+
+#[test]
+fn long_work_causes_snapshots_with_lowered_thresholds() {
+    let changes: [fn(&mut Options); 2] =
+        [|options| options.snapshot_log_bytes /= 16, |options| options.snapshot_log_ratio = 1];
+    for change in changes {
+        let report = slow(1, change, |cluster| async move { work(&cluster, 0..25).await });
+        assert_eq!(report.counts.snapshots_stored, 2);
     }
 }
 

@@ -3,6 +3,9 @@
 //! Invariant: the entries that the log had at the node's start do not count. Suppose that an operator starts a
 //! program with a wrong `apply`. If its replay caused a snapshot, the previous program could no longer rebuild the
 //! right state.
+//!
+//! Once a snapshot has held up commands, the applier reports no more work (`applier/stopwatch.rs`), so no further
+//! snapshot becomes due here.
 
 use std::time::Duration;
 
@@ -25,11 +28,12 @@ pub(super) struct ReplayTime {
 }
 
 impl ReplayTime {
-    /// Returns whether the rule applies. A user who has set a threshold has chosen when snapshots happen.
+    /// Returns whether the rule applies. A user who raises a threshold asks for fewer snapshots, and accepts longer
+    /// restarts. A user who only lowers thresholds asks for shorter restarts.
     pub(super) fn applies(options: &Options) -> bool {
         let default = Options::new(options.core.id);
-        options.snapshot_log_bytes == default.snapshot_log_bytes
-            && options.snapshot_log_ratio == default.snapshot_log_ratio
+        options.snapshot_log_bytes <= default.snapshot_log_bytes
+            && options.snapshot_log_ratio <= default.snapshot_log_ratio
     }
 
     /// `last` is the last entry of the log at the start.
