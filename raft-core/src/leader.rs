@@ -47,6 +47,8 @@ pub(crate) struct Leader {
     pub(crate) transfer: Option<Transfer>,
     /// See [`Node::prefer_successor`].
     pub(crate) preferred_successor: Option<NodeId>,
+    /// Whether a transfer to `preferred_successor` has timed out during the present stall of this leader's disk.
+    pub(crate) has_preferred_failed: bool,
     /// The number of heartbeat intervals that have ended since this leader's removal was committed. Unlike a
     /// deadline, this number does not make the node larger.
     pub(crate) heartbeats_since_removal: u32,
@@ -126,6 +128,7 @@ impl Node {
             change: None,
             transfer: None,
             preferred_successor: None,
+            has_preferred_failed: false,
             heartbeats_since_removal: 0,
         });
         self.leader = Some(id);
@@ -140,7 +143,7 @@ impl Node {
         if clock_may_stand_still {
             leader.lease.give_up();
         }
-        leader.transfer.take_if(|transfer| transfer.deadline <= now);
+        leader.end_late_transfer(now);
         if now < leader.heartbeat_due {
             return;
         }

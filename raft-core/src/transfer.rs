@@ -36,6 +36,12 @@ impl Leader {
     pub(crate) fn has_told_successor(&self) -> bool {
         self.transfer.as_ref().is_some_and(|transfer| transfer.is_told)
     }
+
+    pub(crate) fn end_late_transfer(&mut self, now: Duration) {
+        if let Some(late) = self.transfer.take_if(|transfer| transfer.deadline <= now) {
+            self.has_preferred_failed |= self.preferred_successor == Some(late.to);
+        }
+    }
 }
 
 impl Node {
@@ -76,10 +82,12 @@ impl Node {
     /// entries. If that voter stops responding or needs more than two election timeouts, the voter with the
     /// longest log takes over instead.
     ///
-    /// The named voter is also the first choice of a leader whose own disk is too slow.
+    /// The named voter is also the first choice of a leader whose own disk is too slow. If that transfer times
+    /// out, the leader turns to the voter with the longest log, until you name another voter.
     pub fn prefer_successor(&mut self, id: Option<NodeId>) {
         let Some(leader) = self.leader_state() else { return };
         if core::mem::replace(&mut leader.preferred_successor, id) != id {
+            leader.has_preferred_failed = false;
             self.has_news = true;
         }
     }
@@ -118,18 +126,24 @@ impl Node {
     /// keeps half of `write_stall_max` for transfers, because stepping down interrupts the callers for longer.
     pub(crate) fn transfer_if_disk_is_stalled(&mut self) {
         let answers_callers = self.track_early_apply();
+        let is_slow = self.write_waits() >= self.options.election_timeout;
+        if let Some(leader) = self.leader_state() {
+            leader.has_preferred_failed &= is_slow;
+        }
         let timeouts = self.options.election_timeout.saturating_mul(STALL_TIMEOUTS_MAX);
         let wait_max = timeouts.min(self.options.write_stall_max / 2);
         if answers_callers && self.write_waits() < wait_max {
             return;
         }
         let RoleState::Leader(leader) = &self.role else { return };
-        if leader.transfer.is_some() || self.write_waits() < self.options.election_timeout {
+        if leader.transfer.is_some() || !is_slow {
             return;
         }
         let is_ahead =
             |id: &NodeId| leader.progress(*id).is_some_and(|it| it.matched > self.disk.durable());
-        let choices = [leader.preferred_successor, None].into_iter();
+        // A voter whose disk has stalled later than the leader's is ahead too, and still answers heartbeats.
+        let preferred = leader.preferred_successor.filter(|_| !leader.has_preferred_failed);
+        let choices = [preferred, None].into_iter();
         let best = choices.filter_map(|wanted| self.best_successor(leader, wanted)).find(is_ahead);
         if best.is_some() {
             // `best_successor` has just returned this peer, so the transfer cannot fail.

@@ -183,3 +183,45 @@ fn transfer_begins_when_a_write_takes_an_election_timeout() {
     leader.tick(100);
     assert_eq!(leader.node.transferring(), Some(NodeId(2)));
 }
+
+/// Returns a leader of five voters whose disk has stalled at entry 2. Its preferred successor, node 2, has
+/// stored that entry, and has then stalled too. Only node 3 has the whole log.
+fn stalled_leader_and_successor() -> Replica {
+    let mut leader = Replica::leader_of(5);
+    leader.node.prefer_successor(Some(NodeId(2)));
+    for command in ["a", "b", "c"] {
+        leader.propose(command);
+    }
+    leader
+}
+
+/// Lets the followers of [`stalled_leader_and_successor`] answer until a transfer begins, and returns its target.
+fn next_target(leader: &mut Replica) -> u64 {
+    let mut previous = leader.node.transferring();
+    for _ in 0..40 {
+        for (peer, matched) in [(2, 2), (3, 4), (4, 3), (5, 3)] {
+            leader.receive(peer, accepted(matched));
+        }
+        leader.tick(100);
+        let target = leader.node.transferring();
+        if let Some(NodeId(target)) = target.filter(|_| target != previous) {
+            return target;
+        }
+        previous = target;
+    }
+    panic!("the leader tries no other voter");
+}
+
+#[test]
+fn stalled_leader_tries_a_stalled_successor_only_once() {
+    let mut leader = stalled_leader_and_successor();
+    assert_eq!([next_target(&mut leader), next_target(&mut leader)], [2, 3]);
+}
+
+#[test]
+fn stalled_leader_follows_a_new_preference_after_a_failure() {
+    let mut leader = stalled_leader_and_successor();
+    assert_eq!([next_target(&mut leader), next_target(&mut leader)], [2, 3]);
+    leader.node.prefer_successor(Some(NodeId(4)));
+    assert_eq!(next_target(&mut leader), 4);
+}
