@@ -54,7 +54,10 @@ pub fn unready(status: &HostStatus) -> Option<(&'static str, String)> {
     // A host is unready only if most of its replicas know no leader. If one such replica were enough, one
     // broken group would take all its hosts out of service.
     if without_leader(status) > status.replicas / 2 && status.missing == 0 {
-        return Some(("no-leader", "knows no leader for most of its replicas".to_owned()));
+        // The wait may be the cause: for example, a host whose disk hangs loses contact with its leaders.
+        let wait =
+            status.waits_for.as_ref().map_or(String::new(), |it| format!(", and waits for {it}"));
+        return Some(("no-leader", format!("knows no leader for most of its replicas{wait}")));
     }
     status.waits_for.as_ref().map(|text| ("waiting", format!("waits for {text}")))
 }

@@ -95,7 +95,8 @@ pub struct Status {
     #[serde(with = "crate::Since::<2>")]
     pub tls: Option<TlsStatus>,
     /// The reason why the node takes no part in its cluster, or cannot vote, as a text for people: see
-    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. `None` if there is no such
+    /// [`crate::ServeOptions::serve`] and [`crate::Options::verify_start`]. A node that does not lead also waits
+    /// while its disk hangs for longer than [`raft_core::Options::write_stall_max`]. `None` if there is no such
     /// reason, or if the node is only waiting briefly after its start. Releases up to 0.1.3 send `None`.
     #[serde(default, with = "crate::Since::<6>")]
     pub waits_for: Option<String>,

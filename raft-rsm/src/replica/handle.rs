@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::options::Options;
 use crate::replica::forwarder::Forwarder;
 use crate::replica::intake::{Completion, Intake};
 use crate::replica::metrics::Recorded;
-use crate::replica::wait::{AtomicWaitKind, Wait, WaitKind};
+use crate::replica::wait::{AtomicWaitKind, HANGING_DISK, Wait, WaitKind};
 use crate::status::Status;
 use crate::sync::{Watch, Watcher, lock};
 use crate::{ClusterId, Runtime, Transport};
@@ -41,6 +42,8 @@ pub(crate) struct Handle {
     /// Why the node waits. [`Status::waits_for`] holds the same reason as a text. This field is read and
     /// written only under the lock of `published`, so that the kind and the text always belong together.
     wait_kind: AtomicWaitKind,
+    /// Whether the node waits for its disk. This wait is kept apart, so that it neither replaces nor ends another.
+    disk_hangs: AtomicBool,
     pub(crate) forwarder: Forwarder,
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
     /// The node's transport. After an automatic start, this field and `listens` (the address and the cluster
@@ -68,6 +71,7 @@ impl Handle {
             request_timeout: options.request_timeout,
             is_hosted,
             wait_kind: AtomicWaitKind::default(),
+            disk_hangs: AtomicBool::new(false),
             forwarder: Forwarder::new(options),
             runtime: OnceLock::new(),
             transport: OnceLock::new(),
@@ -96,8 +100,11 @@ impl Handle {
         self.complete(self.published.read(Status::clone))
     }
 
-    /// Adds the fields that only the transport knows.
-    fn complete(&self, status: Status) -> Status {
+    /// Adds the fields that only the transport knows, and the wait for the disk.
+    fn complete(&self, mut status: Status) -> Status {
+        if status.running && self.disk_hangs.load(Ordering::Relaxed) {
+            status.waits_for.get_or_insert_with(|| HANGING_DISK.to_owned());
+        }
         let tls = self.transport().and_then(|transport| transport.tls_status());
         Status { tls: tls.or(status.tls), ..status }
     }
@@ -131,6 +138,21 @@ impl Handle {
             changed_node.is_some()
         });
         changed_node
+    }
+
+    /// Publishes whether the node waits for its disk, and logs a change. Only the driver calls this.
+    pub(super) fn set_disk_hangs(&self, hangs: bool, node: NodeId) {
+        if self.disk_hangs.load(Ordering::Relaxed) == hangs {
+            return;
+        }
+        self.published.change(|_| {
+            self.disk_hangs.store(hangs, Ordering::Relaxed);
+            true
+        });
+        match hangs {
+            true => tracing::warn!(%node, "waits for {HANGING_DISK}"),
+            false => tracing::info!(%node, "no longer waits for its disk"),
+        }
     }
 
     /// Logs and counts a request for which the user's code has failed. Returns `problem`.

@@ -11,6 +11,11 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
+/// The text of the wait for a hanging disk. That wait has no [`WaitKind`], because no decision depends on it. The
+/// status shows it only while the node has no other wait.
+pub(super) const HANGING_DISK: &str = "its disk, which hangs: a write or a read of the log has taken longer than \
+                                       write_stall_max; check the disk, or replace the node";
+
 /// The reason why a node waits, for example a full disk.
 #[derive(Debug)]
 pub(crate) struct Wait {

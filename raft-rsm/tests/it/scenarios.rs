@@ -10,6 +10,7 @@
 //! | `counter.rs`, `rsm.rs` | a replicated counter and its clients |
 //! | `databases.rs` | the saves and snapshots of a machine with a database |
 //! | `early_apply.rs` | a leader whose disk is slower than those of its followers |
+//! | `hanging_disks.rs` | the readiness of a node whose disk hangs |
 //! | `sectors.rs` | a power failure that destroys the last sector of a log |
 //! | `slow_links.rs` | a catch-up by snapshot and by log, at the speed of the link |
 //! | `long_links.rs` | the time of reads and writes under load, in round trips |
@@ -31,6 +32,7 @@ mod election;
 mod failover;
 mod faq;
 mod figure8;
+mod hanging_disks;
 mod harness;
 mod idle;
 mod leaders;

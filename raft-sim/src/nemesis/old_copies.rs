@@ -153,7 +153,8 @@ impl Nemesis {
     pub(super) fn end_needless_verification(&self) {
         let lives = self.operator().verified_lives.clone();
         for (node, life) in lives {
-            let waits = self.cluster.status(node).is_some_and(|it| it.waits_for.is_some());
+            let reason = self.cluster.status(node).and_then(|it| it.waits_for);
+            let waits = reason.is_some_and(|text| !text.starts_with("its disk"));
             if waits && self.cluster.life(node) == Some(life) {
                 self.cluster.count("verifications that the operator ends");
                 self.cluster.crash(node, Crash::Killed);

@@ -169,6 +169,24 @@ impl Driver {
         }
     }
 
+    /// Returns whether the node cannot serve because one write or read of its log has taken too long. A lag is no
+    /// such sign, because an overload would then make all followers unready.
+    ///
+    /// The leader's heartbeats cause a round, and so a call, often enough. A node that hears none is unready anyway.
+    fn disk_hangs(&self) -> bool {
+        let state = &self.state;
+        // A leader steps down at the same limit, unless it is the only voter. It then still answers reads, and no
+        // other node could take its commands. A host watches its shared log itself (`host/sleep/beats.rs`).
+        if state.leads() || state.settings.is_on_host {
+            return false;
+        }
+        let is_late = |since| state.now.saturating_sub(since) >= state.options.core.write_stall_max;
+        // A write that waits for room has another remedy, which `Status::disk_full` names.
+        let write_hangs =
+            state.writing_since.is_some_and(is_late) && !self.duties.full_disk_blocks_write(state);
+        write_hangs || self.fetches.waiting_since().is_some_and(is_late)
+    }
+
     /// Updates the status and the fencing number that the handles of this node read.
     fn publish(&mut self) {
         let state = &self.state;
@@ -216,6 +234,7 @@ impl Driver {
                 || diverged != status.diverged
                 || knew_removal != status.knows_removal
         });
+        self.io.handle().set_disk_hangs(self.disk_hangs(), node.id());
         let leadership = state.leadership();
         if self.published_leadership != leadership {
             self.published_leadership = leadership;

@@ -218,7 +218,7 @@ impl Driver {
             }
             Completion::MayFreeze(sender) => self.applying.push(Work::Freeze(sender)),
             Completion::Fetched { id, result } => {
-                self.fetches.ended();
+                self.fetches.ended(state);
                 state.node.step(Input::Fetched { id, result: result? });
                 if let Some(problem) = state.node.stop_reason() {
                     return Err(StopReason::Storage { problem: problem.to_owned() });

@@ -280,6 +280,19 @@ fn drain_leaves_a_hanging_disk_and_avoids_a_full_one() {
 }
 
 #[test]
+fn host_is_unready_only_while_its_disk_hangs() {
+    with_groups(3, 2, |world, groups| {
+        Box::pin(async move {
+            world.disks[&ONE].set_stuck_until(Some(world.now() + 30 * SECOND));
+            write(world, groups, 1).await;
+            world.sleep(8 * SECOND).await;
+            assert!(world.readiness(ONE).unwrap_err().contains("its disk, which hangs"));
+            world.until(30 * SECOND, || world.readiness(ONE)).await;
+        })
+    });
+}
+
+#[test]
 fn hanging_machine_fails_the_check_until_it_continues() {
     with_groups(3, 1, |world, groups| {
         Box::pin(async move {
