@@ -29,6 +29,9 @@ Columns:
   MiB      the memory of nodes and clients after 2, 3 and 4 quarters of the run. Needs Linux
   late     the longest delay of the load driver. Above 0.3 s, the computer is too busy to measure
 
+In `batch` and `nightly`, the columns describe the cheap commands. There, --costs gives the time of the costly
+commands, and --loads multiplies the rate of the cheap ones.
+
 Examples:
   cargo run --release -p benches --features service --bin overload -- --jobs 4
   overload steady --ways session,http --costs 20 --loads 10";
@@ -46,12 +49,12 @@ struct Arguments {
     #[arg(long, value_delimiter = ',')]
     ways: Vec<Way>,
     /// The milliseconds of one request, separated by commas. Default: depends on the scenario
-    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=60_000))]
     costs: Vec<u32>,
     /// The rates as multiples of the capacity, separated by commas. Default: depends on the scenario
     #[arg(long, value_delimiter = ',', value_parser = parse_load)]
     loads: Vec<f64>,
-    /// The length of each case. Default: 120 for `lease` and `skew`, otherwise 40
+    /// The length of each case. Default: 120 for `lease` and `skew`, 60 for `batch`, otherwise 40
     #[arg(long, value_parser = value_parser!(u64).range(20..=3600))]
     seconds: Option<u64>,
     /// The number of cases that run at the same time

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-pub(super) const HEADER: &str = "scenario  way          ms load";
+pub(super) const HEADER: &str = "scenario  way           ms load";
 
 /// In [`Scenario::Skew`], one in this many requests costs this many times as much.
 const SKEW: u32 = 100;
@@ -29,6 +29,11 @@ pub(super) enum Scenario {
     Lease,
     /// Slow queries, at multiples of the capacity of one node, beside the same renewals
     Queries,
+    /// 1,000 commands of 50 ms at once, while other clients send 200 cheap commands a second. Also prints the
+    /// longest time in which those clients had no success, and the share of the batch in doubt
+    Batch,
+    /// 20 cheap commands a second, and one command of 20 s. Also prints the share in doubt of those sent meanwhile
+    Nightly,
 }
 
 #[derive(Copy, Clone, ValueEnum)]
@@ -63,6 +68,8 @@ impl Scenario {
             loads: &[2.0],
             seconds: 40,
         };
+        let ways = &[Way::Client, Way::Raft, Way::Forwarding, Way::Http];
+        let mixed = Defaults { ways, loads: &[1.0], ..usual };
         match self {
             Self::Steady => Defaults { costs_millis: &[2, 20, 100], loads: &[2.0, 10.0], ..usual },
             Self::Sqlite | Self::Host | Self::LongLink => usual,
@@ -72,6 +79,25 @@ impl Scenario {
             Self::Queries => {
                 Defaults { ways: &[Way::Query], costs_millis: &[100], loads: &[2.0, 10.0], ..usual }
             }
+            Self::Batch => Defaults { costs_millis: &[50], seconds: 60, ..mixed },
+            Self::Nightly => Defaults { costs_millis: &[20_000], ..mixed },
+        }
+    }
+
+    /// Returns the steady rate, if the steady commands cost nothing. The cost of a case is then that of its other
+    /// commands, and its load multiplies this rate.
+    pub(super) fn cheap_commands_per_second(self) -> Option<f64> {
+        match self {
+            Self::Batch => Some(200.0),
+            Self::Nightly => Some(20.0),
+            Self::Steady
+            | Self::Sqlite
+            | Self::Host
+            | Self::LongLink
+            | Self::Skew
+            | Self::Stall
+            | Self::Lease
+            | Self::Queries => None,
         }
     }
 }
@@ -89,6 +115,9 @@ pub(super) struct Case {
 impl Case {
     /// Returns the time between two requests.
     pub(super) fn interval(&self) -> Duration {
+        if let Some(rate) = self.scenario.cheap_commands_per_second() {
+            return Duration::from_secs(1).div_f64(rate * self.load);
+        }
         let cost = Duration::from_millis(self.cost_millis.into());
         let is_skewed = self.scenario == Scenario::Skew;
         let mean_cost = if is_skewed { cost * (2 * SKEW - 1) / SKEW } else { cost };
@@ -96,6 +125,9 @@ impl Case {
     }
 
     pub(super) fn cost_millis_of(&self, request: usize) -> u32 {
+        if self.scenario.cheap_commands_per_second().is_some() {
+            return 0;
+        }
         // With a fixed distance between them, all costly requests would come from the same client.
         let draw = || BuildHasherDefault::<DefaultHasher>::new().hash_one(request);
         let is_costly = self.scenario == Scenario::Skew && draw().is_multiple_of(SKEW.into());
@@ -108,6 +140,6 @@ impl fmt::Display for Case {
         let scenario = self.scenario.to_possible_value().ok_or(fmt::Error)?;
         let way = self.way.to_possible_value().ok_or(fmt::Error)?;
         let Case { cost_millis, load, .. } = self;
-        write!(f, "{:9} {:10} {cost_millis:4} {load:4}", scenario.get_name(), way.get_name())
+        write!(f, "{:9} {:10} {cost_millis:5} {load:4}", scenario.get_name(), way.get_name())
     }
 }

@@ -50,6 +50,8 @@ pub(super) struct Nodes<M: SlowMachine> {
     /// The sessions that share the load. Each has its own client.
     greedy: Vec<Session<M>>,
     pub(super) light: Session<M>,
+    /// The clients that send the cheap commands beside a batch. Empty in other scenarios.
+    bystanders: Vec<Client<M>>,
     _hosts: Vec<Host>,
 }
 
@@ -103,11 +105,21 @@ impl<M: SlowMachine> Nodes<M> {
         }
         let clients = if scenario == Scenario::Lease { 1 } else { 4 };
         let greedy = (0..clients).map(|_| connect().session()).collect();
-        Ok(Nodes { all, greedy, light, _hosts: hosts })
+        let beside_batch = if scenario == Scenario::Batch { clients } else { 0 };
+        let bystanders = (0..beside_batch).map(|_| connect()).collect();
+        Ok(Nodes { all, greedy, light, bystanders, _hosts: hosts })
     }
 
     pub(super) fn term(&self) -> u64 {
         self.all.iter().map(|node| node.raft.status().term.0).fold(0, u64::max)
+    }
+
+    /// Sends a cheap command from a client that has no part in the batch.
+    pub(super) async fn send_beside_batch(&self, number: usize) -> Outcome {
+        match self.bystanders[number % self.bystanders.len()].propose(&0).await {
+            Ok(_) => Outcome::Succeeded,
+            Err(error) => Outcome::of_failure(error.may_take_effect()),
+        }
     }
 
     /// Sends the request with this number, and waits for its outcome.

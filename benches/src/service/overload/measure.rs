@@ -20,6 +20,9 @@ pub(super) const HEADER: &str = "goodput   doubt  median  readyz terms         M
 const SECOND: Duration = Duration::from_secs(1);
 const STALL_AT: Duration = Duration::from_secs(3);
 const STALL_MILLIS: u32 = 10_000;
+/// When the batch or the nightly job is sent. The machine has served only cheap commands until then.
+const COSTLY_AT: Duration = Duration::from_secs(5);
+const BATCH_COMMANDS: usize = 1000;
 /// A probe of `/readyz` fails if it takes longer.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -40,11 +43,33 @@ struct Request {
     outcome: Outcome,
 }
 
+/// Counts some requests, and those among them that have ended in doubt.
+#[derive(Default)]
+struct Doubt {
+    requests: u64,
+    in_doubt: u64,
+}
+
+impl Doubt {
+    fn add(&mut self, outcome: Outcome) {
+        self.requests += 1;
+        self.in_doubt += u64::from(outcome == Outcome::InDoubt);
+    }
+
+    fn percent(&self) -> f64 {
+        100.0 * self.in_doubt as f64 / self.requests as f64
+    }
+}
+
 /// Keeps nothing for each refusal, because the memory of the process would then grow with the load.
 #[derive(Default)]
 struct Tally {
-    requests: u64,
-    in_doubt: u64,
+    all: Doubt,
+    /// The requests that were due while the command of [`Scenario::Nightly`] ran.
+    during_job: Doubt,
+    /// The end of the latest success, and the longest time between two successes.
+    succeeded_at: Duration,
+    longest_gap: Duration,
     /// The machine's time for the successes in the second half of the run, and their latencies.
     useful: Duration,
     latencies_seconds: Vec<f64>,
@@ -55,13 +80,21 @@ struct Tally {
 }
 
 impl Tally {
-    fn add(&mut self, request: &Request, length: Duration) {
+    fn add(&mut self, request: &Request, case: &Case) {
+        let length = case.length;
         let took = request.ended_at.saturating_sub(request.due_at);
         let is_success =
             request.outcome == Outcome::Succeeded && took <= ClientOptions::default().deadline;
-        self.requests += 1;
+        self.all.add(request.outcome);
+        let job = COSTLY_AT..COSTLY_AT + Duration::from_millis(case.cost_millis.into());
+        if job.contains(&request.due_at) {
+            self.during_job.add(request.outcome);
+        }
+        if request.outcome == Outcome::Succeeded {
+            self.longest_gap = self.longest_gap_until(request.ended_at);
+            self.succeeded_at = self.succeeded_at.max(request.ended_at);
+        }
         self.lateness = self.lateness.max(request.sent_at.saturating_sub(request.due_at));
-        self.in_doubt += u64::from(request.outcome == Outcome::InDoubt);
         if !is_success || took > SECOND {
             self.normal_since = self.normal_since.max(request.ended_at);
         }
@@ -69,6 +102,11 @@ impl Tally {
             self.useful += Duration::from_millis(request.cost_millis.into());
             self.latencies_seconds.push(took.as_secs_f64());
         }
+    }
+
+    /// Returns the longest time without a success, provided that none has followed until `end`.
+    fn longest_gap_until(&self, end: Duration) -> Duration {
+        self.longest_gap.max(end.saturating_sub(self.succeeded_at))
     }
 }
 
@@ -84,13 +122,23 @@ impl<M: SlowMachine> Run<M> {
         let nodes = Nodes::<M>::start(case.scenario, &tempfile::tempdir()?.keep()).await?;
         let first_term = nodes.term();
         let run = Arc::new(Run { case, nodes, start: Instant::now() });
-        let (tally, ready, memory, lease, stall_end) =
-            tokio::join!(run.offer(), run.probe(), run.memory(), run.renew(), run.stall());
+        let (tally, ready, memory, lease, stall_end, batch, job) = tokio::join!(
+            run.offer(),
+            run.probe(),
+            run.memory(),
+            run.renew(),
+            run.stall(),
+            run.batch(),
+            run.nightly_job(),
+        );
         let tally = tally?;
+        let goodput = match case.scenario.cheap_commands_per_second() {
+            Some(_) => "-".to_owned(),
+            None => format!("{:.2}", tally.useful.div_duration_f64(case.length / 2)),
+        };
         let mut line = format!(
-            "{:7.2} {:5.1} % {:5.2} s {ready:>7} {:5} {memory:>11} {:4.2} s",
-            tally.useful.div_duration_f64(case.length / 2),
-            100.0 * tally.in_doubt as f64 / tally.requests as f64,
+            "{goodput:>7} {:5.1} % {:5.2} s {ready:>7} {:5} {memory:>11} {:4.2} s",
+            tally.all.percent(),
             median(&tally.latencies_seconds),
             run.nodes.term() - first_term,
             tally.lateness.as_secs_f64(),
@@ -102,6 +150,14 @@ impl<M: SlowMachine> Run<M> {
                 tally.normal_since.saturating_sub(end).as_secs_f64()
             ),
             false => "  not normal again".to_owned(),
+        }));
+        line.extend(batch.map(|batch| {
+            let gap = tally.longest_gap_until(case.length).as_secs_f64();
+            format!("  no success for {gap:.1} s; {:.1} % of the batch in doubt", batch.percent())
+        }));
+        line.extend(job.map(|job| match job == Outcome::Refused {
+            true => "  the job was refused".to_owned(),
+            false => format!("  {:.1} % in doubt during the job", tally.during_job.percent()),
         }));
         Ok(line)
     }
@@ -122,15 +178,18 @@ impl<M: SlowMachine> Run<M> {
             pending.spawn(async move {
                 let sent_at = run.start.elapsed();
                 let cost_millis = run.case.cost_millis_of(number);
-                let outcome = run.nodes.send(run.case.way, number, cost_millis).await;
+                let outcome = match run.case.scenario == Scenario::Batch {
+                    true => run.nodes.send_beside_batch(number).await,
+                    false => run.nodes.send(run.case.way, number, cost_millis).await,
+                };
                 Request { due_at, sent_at, ended_at: run.start.elapsed(), cost_millis, outcome }
             });
             while let Some(request) = pending.try_join_next() {
-                tally.add(&request?, self.case.length);
+                tally.add(&request?, &self.case);
             }
         }
         while let Some(request) = pending.join_next().await {
-            tally.add(&request?, self.case.length);
+            tally.add(&request?, &self.case);
         }
         Ok(tally)
     }
@@ -184,6 +243,31 @@ impl<M: SlowMachine> Run<M> {
         sleep(STALL_AT).await;
         let outcome = self.nodes.send(Way::Raft, 0, STALL_MILLIS).await;
         (outcome != Outcome::Refused).then(|| STALL_AT + Duration::from_millis(STALL_MILLIS.into()))
+    }
+
+    /// Sends all commands of the batch at once, and waits for their outcomes.
+    async fn batch(self: &Arc<Self>) -> Option<Doubt> {
+        let Case { scenario, way, cost_millis, .. } = self.case;
+        if scenario != Scenario::Batch {
+            return None;
+        }
+        sleep_until(self.start + COSTLY_AT).await;
+        let mut pending = JoinSet::new();
+        for number in 0..BATCH_COMMANDS {
+            let run = Arc::clone(self);
+            pending.spawn(async move { run.nodes.send(way, number, cost_millis).await });
+        }
+        let mut doubt = Doubt::default();
+        pending.join_all().await.into_iter().for_each(|outcome| doubt.add(outcome));
+        Some(doubt)
+    }
+
+    async fn nightly_job(&self) -> Option<Outcome> {
+        if self.case.scenario != Scenario::Nightly {
+            return None;
+        }
+        sleep_until(self.start + COSTLY_AT).await;
+        Some(self.nodes.send(Way::Raft, 0, self.case.cost_millis).await)
     }
 }
 
