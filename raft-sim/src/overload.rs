@@ -2,14 +2,19 @@
 //! recovery after it. Clusters and hosts share this story, and each adds its own faults.
 //!
 //! - `load.rs`: the state machine and its callers.
+//! - `mixed.rs`: a fast machine with some costly work, which may precede the overload.
+//! - `waiting_work.rs`: the check that no call fails while the waiting work fits into its time.
 
 mod load;
+pub(crate) mod mixed;
+mod waiting_work;
 
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join};
 
 pub(crate) use self::load::{Load, Outcome, Path, Replicas, Tally};
+pub(crate) use self::waiting_work::{ENTRY_BYTES, Settings};
 use crate::executor::Costs;
 use crate::random::Random;
 

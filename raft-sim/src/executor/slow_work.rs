@@ -26,6 +26,8 @@ pub(crate) struct Costs {
     pub(crate) ends_at: Option<Duration>,
     /// The time of a command that a single node replays, if it differs from `command`.
     pub(crate) replay: Option<Duration>,
+    /// A command that states its own cost takes that time instead of `command`, but at most this long.
+    pub(crate) stated_max: Duration,
 }
 
 #[derive(Copy, Clone, Default, PartialEq)]

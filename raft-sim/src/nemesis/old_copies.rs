@@ -33,10 +33,11 @@ impl Nemesis {
     /// Starts a task that copies and restores disks until the time `until`.
     pub(crate) fn restore_old_copies(&self, mut random: Random, until: Duration) {
         let nemesis = self.clone();
+        let lasts = until.saturating_sub(self.cluster.now());
         let task = async move {
             let ids = nemesis.cluster.ids();
             while let Some(id) = ids.get(random.index(ids.len())) {
-                let age = random.duration(&(POLL_INTERVAL..POLL_INTERVAL * 2 + until / 2));
+                let age = random.duration(&(POLL_INTERVAL..POLL_INTERVAL * 2 + lasts / 2));
                 let start = *random.choose(&[Start::Verified, Start::Answered, Start::Dispensable]);
                 if nemesis.copy_and_restore(*id, age, start, until).await.is_none() {
                     return;

@@ -1,5 +1,6 @@
 //! Charges one state machine for its calls, whether they run on the applier's thread or in the driver's task.
 
+use std::any::Any;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -15,6 +16,24 @@ const LONG_WORK: Duration = Duration::from_secs(9);
 /// The virtual time that a slow call takes in the driver's task. It is long enough to make the node move the state
 /// machine's work to another thread.
 pub(super) const STALL: Duration = Duration::from_millis(2);
+
+/// The same while commands state their costs. With [`STALL`], a leader would take a costly burst for a cheap one.
+const STALL_OF_MIXED_COSTS: Duration = Duration::from_millis(10);
+
+/// The highest byte of a command that states its cost. The next four bytes hold the microseconds, and the lowest
+/// three a number that makes the command unique.
+const STATES_COST: u64 = 0xC0;
+
+/// Returns a command that takes the time `cost` on each replica: see [`Costs::stated_max`].
+pub(crate) fn with_stated_cost(number: u64, cost: Duration) -> u64 {
+    let micros = u32::try_from(cost.as_micros()).unwrap_or(u32::MAX);
+    STATES_COST << 56 | u64::from(micros) << 24 | number
+}
+
+pub(super) fn stated_cost(command: &dyn Any) -> Option<Duration> {
+    let command = command.downcast_ref::<u64>().filter(|it| **it >> 56 == STATES_COST)?;
+    Some(Duration::from_micros(command >> 24 & u64::from(u32::MAX)))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Effort(Mutex<Times>);
@@ -35,7 +54,8 @@ impl Effort {
         match executor.costs().filter(|_| is_inline(executor)) {
             Some(costs) => {
                 self.times().busy_until = began_at + owed + cost(&costs);
-                executor.stall(cost(&costs).min(STALL));
+                let stall = if costs.stated_max.is_zero() { STALL } else { STALL_OF_MIXED_COSTS };
+                executor.stall(cost(&costs).min(stall));
             }
             None => executor.charge(|costs| owed + cost(costs)),
         }

@@ -15,7 +15,7 @@ use raft_rsm::{
 };
 
 use super::database::last_of;
-use super::effort::{AFTER_LONG_WORK, Effort, STALL, is_inline};
+use super::effort::{AFTER_LONG_WORK, Effort, STALL, is_inline, stated_cost};
 use super::refusals::unreadable_view;
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
@@ -257,8 +257,9 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
 
     fn apply(&mut self, context: &Context, command: M::Command) -> M::Response {
         let is_replay = context.index <= self.observer.replay().last;
-        self.effort.charge(&self.observer.executor, |costs| {
-            costs.replay.filter(|_| is_replay).unwrap_or(costs.command)
+        self.effort.charge(&self.observer.executor, |costs| match stated_cost(&command) {
+            Some(cost) => cost.min(costs.stated_max),
+            None => costs.replay.filter(|_| is_replay).unwrap_or(costs.command),
         });
         // The digest covers the command in the encoding that the client has sent.
         let digest = Digest::of(&encode_command(&command).unwrap_or_default());

@@ -4,11 +4,13 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
-use raft_rsm::{Client, Context, ProposeError, SnapshotView, StateMachine, Status};
+use futures::{FutureExt, StreamExt, stream};
+use raft_rsm::{Client, ClientError, Context, ProposeError, SnapshotView, StateMachine, Status};
 
+use crate::cluster::Replica;
 use crate::executor::{Executor, WORLD};
+use crate::observed::with_stated_cost;
 
 /// Counts its commands. Each command is a unique number.
 #[derive(Default)]
@@ -46,6 +48,8 @@ impl StateMachine for Tally {
 pub(crate) trait Replicas: Send + Sync {
     fn leader_status(&self) -> Option<Status>;
 
+    fn leading_replica(&self) -> Option<Replica<Tally>>;
+
     fn propose_at_leader(&self, command: u64) -> BoxFuture<'_, Result<u64, ProposeError>>;
 
     /// Hands the command to one of the replicas, which forwards it.
@@ -71,11 +75,32 @@ pub(crate) enum Outcome {
     InDoubt,
 }
 
+#[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) path: Path,
+    /// The cost that the command states: see [`Load::costing`].
+    pub(crate) cost: Option<Duration>,
     pub(crate) began_at: Duration,
     pub(crate) ended_at: Option<Duration>,
     pub(crate) outcome: Outcome,
+    pub(crate) error: Option<String>,
+}
+
+struct Failed {
+    may_take_effect: bool,
+    error: String,
+}
+
+impl From<ClientError> for Failed {
+    fn from(error: ClientError) -> Failed {
+        Failed { may_take_effect: error.may_take_effect(), error: error.to_string() }
+    }
+}
+
+impl From<ProposeError> for Failed {
+    fn from(error: ProposeError) -> Failed {
+        Failed { may_take_effect: error.may_take_effect(), error: error.to_string() }
+    }
 }
 
 #[derive(Default)]
@@ -91,6 +116,7 @@ pub(crate) struct Load {
     pub(crate) executor: Executor,
     pub(crate) replicas: Arc<dyn Replicas>,
     client: Client<Tally>,
+    cost: Option<Duration>,
     history: Arc<Mutex<History>>,
 }
 
@@ -100,7 +126,12 @@ impl Load {
         replicas: Arc<dyn Replicas>,
         client: Client<Tally>,
     ) -> Load {
-        Load { executor, replicas, client, history: Arc::default() }
+        Load { executor, replicas, client, cost: None, history: Arc::default() }
+    }
+
+    /// Returns a load with the same history, whose commands state that they take the time `cost`.
+    pub(crate) fn costing(&self, cost: Duration) -> Load {
+        Load { cost: Some(cost), ..self.clone() }
     }
 
     /// Sends a request after each `pause` until `work` ends. The paths take turns.
@@ -124,26 +155,52 @@ impl Load {
     /// Sends `count` requests at once.
     pub(crate) fn send(&self, path: Path, count: u32) {
         for _ in 0..count {
-            let began_at = self.executor.now();
-            let mut history = self.history();
-            let number = history.requests.len();
-            history.requests.push(Request {
-                path,
-                began_at,
-                ended_at: None,
-                outcome: Outcome::Pending,
-            });
+            let number = self.begin(path);
             self.executor.spawn(WORLD, "load", self.clone().request(path, number).boxed());
         }
     }
 
+    /// Sends a command for each of the `costs`, with `width` of them under way, and waits for their ends.
+    pub(crate) async fn import(&self, path: Path, costs: Vec<Duration>, width: usize) {
+        let send = |cost| {
+            let load = self.costing(cost);
+            let number = load.begin(path);
+            load.request(path, number)
+        };
+        stream::iter(costs).for_each_concurrent(width, send).await;
+    }
+
+    /// Records a new request, and returns its number.
+    fn begin(&self, path: Path) -> usize {
+        let requests = &mut self.history().requests;
+        requests.push(Request {
+            path,
+            cost: self.cost,
+            began_at: self.executor.now(),
+            ended_at: None,
+            outcome: Outcome::Pending,
+            error: None,
+        });
+        requests.len() - 1
+    }
+
     async fn request(self, path: Path, number: usize) {
         let count_min = self.history().acknowledged + u64::from(path != Path::Query);
-        let result = self.call(path, number as u64).await;
+        let plain = number as u64;
+        let command = self.cost.map_or(plain, |cost| with_stated_cost(plain, cost));
+        let result = self.call(path, command).await;
         let mut history = self.history();
-        history.requests[number].ended_at = Some(self.executor.now());
-        history.requests[number].outcome = result.err().unwrap_or(Outcome::Answered);
-        let Ok(count) = result else { return };
+        let request = &mut history.requests[number];
+        request.ended_at = Some(self.executor.now());
+        let count = match result {
+            Ok(count) => count,
+            Err(Failed { may_take_effect, error }) => {
+                request.outcome = if may_take_effect { Outcome::InDoubt } else { Outcome::Refused };
+                request.error = Some(error);
+                return;
+            }
+        };
+        request.outcome = Outcome::Answered;
         history.acknowledged = history.acknowledged.max(count);
         if count < count_min {
             let problem = format!(
@@ -153,25 +210,22 @@ impl Load {
         }
     }
 
-    async fn call(&self, path: Path, command: u64) -> Result<u64, Outcome> {
+    async fn call(&self, path: Path, command: u64) -> Result<u64, Failed> {
         let Load { client, replicas, .. } = self;
-        let name = command.to_le_bytes();
-        let result = match path {
-            Path::Client => client.propose(&command).await.map_err(|it| it.may_take_effect()),
-            Path::Named => {
-                client.propose_once(&name, &command).await.map_err(|it| it.may_take_effect())
+        match path {
+            Path::Client => Ok(client.propose(&command).await?),
+            Path::Named => Ok(client.propose_once(&command.to_le_bytes(), &command).await?),
+            Path::Local => Ok(replicas.propose_at_leader(command).await?),
+            Path::Forwarded => Ok(replicas.propose_at_any(command).await?),
+            Path::Query => {
+                client.query(&()).await.map_err(|it| Failed { may_take_effect: false, ..it.into() })
             }
-            Path::Local => {
-                replicas.propose_at_leader(command).await.map_err(|it| it.may_take_effect())
-            }
-            Path::Forwarded => {
-                replicas.propose_at_any(command).await.map_err(|it| it.may_take_effect())
-            }
-            Path::Query => client.query(&()).await.map_err(|_| false),
-        };
-        result.map_err(
-            |may_take_effect| if may_take_effect { Outcome::InDoubt } else { Outcome::Refused },
-        )
+        }
+    }
+
+    /// Returns the requests that have begun at the time `since` or later.
+    pub(crate) fn requests(&self, since: Duration) -> Vec<Request> {
+        self.history().requests.iter().filter(|it| it.began_at >= since).cloned().collect()
     }
 
     pub(crate) fn count(&self, is_wanted: impl Fn(&Request) -> bool) -> u32 {

@@ -17,11 +17,13 @@ use crate::checkers::{
     Checker, Durability, ElectionSafety, ExactlyOnce, LEADER_WITHIN, LeaderAppendOnly,
     LeaderCompleteness, LogMatching, StateMachineSafety,
 };
-use crate::cluster::{Cluster, Deduplication, NodeSetup};
+use crate::cluster::{Cluster, Deduplication, NodeSetup, Replica};
 use crate::event::Event;
 use crate::executor::Executor;
 use crate::faults::Faults;
-use crate::overload::{Load, OVERLOAD, Overload, Replicas, Tally};
+use crate::network::Conditions;
+use crate::overload::mixed::Mixed;
+use crate::overload::{ENTRY_BYTES, Load, OVERLOAD, Overload, Replicas, Settings, Tally};
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::recorder::TraceTo;
@@ -30,6 +32,9 @@ use crate::workload::Factory;
 
 /// The share of the runs that are followed by an overload.
 const SHARE: f64 = 0.1;
+
+/// The longest `batch_delay_max` that a node draws.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(10);
 
 /// Runs an overload after `first`, if the seed draws one, and reports a violation to `first`. A stall is the pause
 /// of a machine, so an overload needs [`Faults::pauses`].
@@ -58,6 +63,7 @@ fn run(
     plant: fn(&Executor),
 ) -> Result<Report, Failure> {
     let mut random = Random::new(first.seed).fork(OVERLOAD);
+    let mixed = Mixed::draw(random.fork("mixed costs"), settings(&first.setups[0]));
     let mut overload = Overload::draw(&mut random);
     overload.batch_share = first.setups.iter().map(batch_share).max().unwrap_or_default();
     let planned = some_faults(first, &mut random);
@@ -68,41 +74,42 @@ fn run(
         ..first.clone()
     };
     plan.setups.iter_mut().for_each(remember_names);
-    let checkers: Vec<Box<dyn Checker>> = vec![
-        Box::new(ElectionSafety::default()),
-        Box::new(LeaderAppendOnly::default()),
-        Box::new(LogMatching::default()),
-        Box::new(LeaderCompleteness),
-        Box::new(StateMachineSafety::default()),
-        Box::new(Durability::default()),
-        Box::new(ExactlyOnce::default()),
-    ];
     let trace =
         trace.map(|trace| -> TraceTo { Arc::new(move |line| trace(&format!("overload: {line}"))) });
     let program: Factory<Tally> = Arc::new(Tally::default);
-    let run = Run::new(&plan, checkers, Arc::new(program), trace, None);
+    let run = Run::new(&plan, checkers(), Arc::new(program), trace, None);
     plant(&run.executor);
     let cluster = run.cluster.clone();
     cluster.draw_databases();
     cluster.draw_own_storages();
     cluster.draw_priorities();
     let nemesis = run.nemesis(&plan);
-    if faults.bit_rot {
-        cluster.begin_rot();
-    }
-    if faults.old_copies {
-        nemesis.restore_old_copies(random.fork("old copies"), FAULTS_LAST);
-    }
+    let Faults { bit_rot, old_copies, .. } = *faults;
+    let baseline = plan.baseline.clone();
     let recorder = Arc::clone(&run.recorder);
     let story = async move {
         cluster.start_all();
+        let load = load_on(&Cluster::of(cluster.clone()));
+        if let Some(mixed) = mixed {
+            cluster.network().set_conditions(Conditions::reliable());
+            if let Err(problem) = mixed.run(&load).await {
+                return recorder.violate(cluster.now(), OVERLOAD, format!("{problem}; {mixed:?}"));
+            }
+            cluster.network().set_conditions(baseline);
+        }
+        let until = cluster.now() + FAULTS_LAST;
+        if bit_rot {
+            cluster.begin_rot();
+        }
+        if old_copies {
+            nemesis.restore_old_copies(random.fork("old copies"), until);
+        }
         let faults = async {
-            join(nemesis.schedule(&planned, FAULTS_LAST), cluster.sleep(FAULTS_LAST)).await;
+            join(nemesis.schedule(&planned, until), cluster.sleep(FAULTS_LAST)).await;
             nemesis.heal().await;
             nemesis.shut_down_others(LEADER_WITHIN).await;
             nemesis.recover(RECOVERED_WITHIN).await;
         };
-        let load = load_on(&Cluster::of(cluster.clone()));
         if let Err(problem) = overload.run(&load, random, faults.boxed()).await {
             recorder.violate(cluster.now(), OVERLOAD, format!("{problem}; {overload:?}"));
         }
@@ -111,10 +118,40 @@ fn run(
     run.end(&plan, None, BTreeMap::new())
 }
 
+fn checkers() -> Vec<Box<dyn Checker>> {
+    vec![
+        Box::new(ElectionSafety::default()),
+        Box::new(LeaderAppendOnly::default()),
+        Box::new(LogMatching::default()),
+        Box::new(LeaderCompleteness),
+        Box::new(StateMachineSafety::default()),
+        Box::new(Durability::default()),
+        Box::new(ExactlyOnce::default()),
+    ]
+}
+
+/// The nodes of a plan differ in none of these settings.
+fn settings(NodeSetup { options, apply_time, .. }: &NodeSetup) -> Settings {
+    let limits = &options.core.limits;
+    let accepted_bytes = limits.uncommitted_bytes_max.min(limits.tail_bytes_max);
+    let accepted_max = limits.uncommitted_entries_max.min(accepted_bytes / ENTRY_BYTES);
+    let message_entries = limits.message_entries_max.min(limits.message_bytes_max / ENTRY_BYTES);
+    let bytes =
+        limits.inflight_bytes_max.min(limits.write_bytes_max).min(limits.applying_bytes_max);
+    let batch_max = accepted_max
+        .min(message_entries * limits.inflight_messages_max)
+        .min(limits.applying_entries_max)
+        .min(bytes / ENTRY_BYTES);
+    Settings {
+        request_timeout: options.request_timeout,
+        accepted_max,
+        batch_max,
+        batch_time: apply_time.end + BATCH_DELAY_MAX,
+    }
+}
+
 /// Returns the mean time of a batch, divided among as many entries as the node's limits allow in it.
 fn batch_share(setup: &NodeSetup) -> Duration {
-    /// About the cost of a named command's entry.
-    const ENTRY_BYTES: usize = 128;
     let limits = &setup.options.core.limits;
     let entries = limits.applying_entries_max.min(limits.applying_bytes_max / ENTRY_BYTES).max(1);
     (setup.apply_time.start + setup.apply_time.end) / 2 / u32::try_from(entries).unwrap_or(u32::MAX)
@@ -136,6 +173,10 @@ fn load_on(cluster: &Cluster<Tally>) -> Load {
 impl Replicas for Cluster<Tally> {
     fn leader_status(&self) -> Option<Status> {
         self.status(self.leader()?)
+    }
+
+    fn leading_replica(&self) -> Option<Replica<Tally>> {
+        self.replica(self.leader()?)
     }
 
     fn propose_at_leader(&self, command: u64) -> BoxFuture<'_, Result<u64, ProposeError>> {

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 use raft_rsm::host::{GroupId, HostClient};
-use raft_rsm::{ClientOptions, NodeId, ProposeError, Raft, Status};
+use raft_rsm::{ClientOptions, NodeId, Options, ProposeError, Raft, Status};
 
 use crate::Random;
 use crate::hosts::ports::Dialer;
 use crate::hosts::{CLUSTER, World};
 use crate::observed::ObservedMachine;
-use crate::overload::{Load, OVERLOAD, Overload, Replicas, Tally};
+use crate::overload::mixed::Mixed;
+use crate::overload::{ENTRY_BYTES, Load, OVERLOAD, Overload, Replicas, Settings, Tally};
 
 /// The share of the runs that have an overload.
 const SHARE: f64 = 0.08;
@@ -50,6 +51,11 @@ pub(super) async fn run(world: Arc<World>) {
         HostClient::new(dialer, world.client_runtime("greedy client"), ClientOptions::default());
     let group = Arc::new(Group { world: Arc::clone(&world), hosts });
     let load = Load::new(world.executor.clone(), group, client.group(GROUP));
+    if let Some(mixed) = Mixed::draw(world.random("mixed costs"), settings(&world))
+        && let Err(problem) = mixed.run(&load).await
+    {
+        panic!("group {GROUP}: {problem}; {mixed:?}{}", world.describe(GROUP));
+    }
     let faults = async {
         let random = &mut world.random("faults of the overload");
         world.pause(random, 3000).await;
@@ -66,6 +72,17 @@ pub(super) async fn run(world: Arc<World>) {
     operator.destroy(GROUP).await.unwrap();
 }
 
+fn settings(world: &World) -> Settings {
+    // Replicas evict entries only once half of the host's budget is used.
+    let accepted_max = world.setup.tail_bytes_max / 2 / ENTRY_BYTES;
+    Settings {
+        request_timeout: Options::new(world.ids[0]).request_timeout,
+        accepted_max,
+        batch_max: accepted_max,
+        batch_time: world.setup.batch_delay_max,
+    }
+}
+
 impl Group {
     fn replica(&self, host: NodeId) -> Result<Raft<ObservedMachine<Tally>>, ProposeError> {
         self.world.host(host).and_then(|host| host.group(GROUP).ok()).ok_or(ProposeError::Stopped)
@@ -75,6 +92,10 @@ impl Group {
 impl Replicas for Group {
     fn leader_status(&self) -> Option<Status> {
         self.world.leader(GROUP)
+    }
+
+    fn leading_replica(&self) -> Option<Raft<ObservedMachine<Tally>>> {
+        self.replica(self.leader_status()?.id).ok()
     }
 
     fn propose_at_leader(&self, command: u64) -> BoxFuture<'_, Result<u64, ProposeError>> {

@@ -22,6 +22,7 @@ const COSTS: Costs = Costs {
     stall_ends_at: START,
     ends_at: None,
     replay: None,
+    stated_max: Duration::ZERO,
 };
 const PATHS: [Path; 3] = [Path::Client, Path::Local, Path::Forwarded];
 
