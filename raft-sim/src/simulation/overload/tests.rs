@@ -1,3 +1,4 @@
+mod mixed_costs;
 mod snapshots;
 
 use std::time::Duration;
