@@ -128,6 +128,12 @@ mod tests {
         test_support::seeds(0..10).for_each(|seed| drop(run_seed(seed, |_| ()).unwrap()));
     }
 
+    /// The leader hands over during a job of 20 s, so the forwarded commands wait again at its successor.
+    #[test]
+    fn commands_forwarded_twice_in_a_stall_leave_little_doubt() {
+        run_seed(349, |_| ()).unwrap();
+    }
+
     #[test]
     fn checker_reports_host_that_ignores_the_pace() {
         let problem = (0..5)

@@ -187,3 +187,16 @@ fn cheap_burst_after_idleness_needs_few_commits() {
 fn cheap_burst_at_a_single_node_needs_few_commits() {
     assert_cheap_burst_needs_few_commits(1, 1);
 }
+
+/// The long command raises the mean, so the batches become small. Each of them still pays for all subscriptions.
+#[test]
+fn import_with_a_long_command_succeeds_beside_subscriptions() {
+    for path in [Path::Named, Path::Local] {
+        fast(3, |_, load| async move {
+            let mut costs = vec![CHEAP; 2000];
+            costs[0] = 2 * SECOND;
+            with_subscriptions(&load, 50, load.import(path, costs, 1000)).await;
+            assert_eq!(failures(&load), 0, "{path:?}");
+        });
+    }
+}
