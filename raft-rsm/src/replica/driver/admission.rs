@@ -5,16 +5,16 @@
 //! taken back. If the leader appended each command at once, an overloaded machine would fall further and further
 //! behind. It would apply every command, and answer none in time.
 //!
-//! An estimate may decide that a request waits. Only real waiting or a limit on memory makes it `Busy`.
+//! An estimate may decide that a request waits. But load refuses it only after real waiting, or at a limit on memory.
 //!
 //! [`Admission`] owns a command from the mailbox to the log. `commands.rs` takes it through these steps:
 //!
 //! | file | a command waits | it is refused |
 //! |---|---|---|
 //! | `large.rs` | if it is large, while short ones overtake it | |
-//! | `batch.rs` | for a few milliseconds, to share a write | |
+//! | `batch.rs` | for a few milliseconds to share a write, or for the first version of a new database | |
 //! | `window.rs` | while the machine has enough work | |
-//! | `gate.rs` | while the leader is not ready ([`gate::Hold`]) | if the leader cannot accept it at all |
+//! | `gate.rs` | while the leader is not ready ([`gate::Hold`]) | if the leader cannot accept it, whatever the load |
 //! | `throttle.rs` | for its turn, once the window or a hold has stopped it | if it has waited too long |
 //! | `commands.rs` | | if the waiting commands take too much memory |
 //!
@@ -55,6 +55,7 @@ use super::callers::Callers;
 use super::duties::Duties;
 use super::meter::Meter;
 use super::state::State;
+use crate::codec::payload::UnusedBytes;
 use crate::error::ProposeError;
 use crate::replica::applier::Query;
 use crate::replica::intake::Load;
@@ -67,6 +68,7 @@ const LOOK_EACH: Duration = Duration::from_millis(20);
 pub(super) struct Admission {
     pub(super) gate: Gate,
     batch: Batch,
+    unused: UnusedBytes,
     /// A replica gets this state only when requests arrive together, so that an idle one stays small.
     backpressure: Option<Box<Backpressure>>,
 }
@@ -80,8 +82,6 @@ struct Backpressure {
     query_window: Window,
     /// Each operation that waits behind the commands, with the end of its wait.
     operations: VecDeque<(Operation, Duration)>,
-    /// Whether a shutdown is among them, so that new commands get `Stopped`.
-    awaits_shutdown: bool,
     report: OverloadReport,
     /// The time of the next look for late requests.
     look_at: Duration,
@@ -99,7 +99,12 @@ pub(super) struct DriverParts<'d> {
 impl Admission {
     pub(super) fn new(has_database: bool, state: &State) -> Admission {
         let gate = Gate::new(has_database, state);
-        Admission { gate, batch: Batch::default(), backpressure: None }
+        Admission {
+            gate,
+            batch: Batch::default(),
+            unused: UnusedBytes::default(),
+            backpressure: None,
+        }
     }
 
     /// Returns the number of the commands and operations that wait here, and the size of these commands.
@@ -111,7 +116,7 @@ impl Admission {
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
         let batch_at = self.batch.next_deadline(&self.gate, state);
         let Some(it) = &self.backpressure else { return batch_at };
-        let own_at = if self.holds_requests() { Some(it.look_at) } else { it.report.ends_at };
+        let own_at = if self.has_throttled() { Some(it.look_at) } else { it.report.ends_at };
         own_at.map_or(batch_at, |at| at.min(batch_at))
     }
 
@@ -123,7 +128,7 @@ impl Admission {
     }
 
     /// Returns whether requests wait for the state machine.
-    pub(super) fn holds_requests(&self) -> bool {
+    pub(super) fn has_throttled(&self) -> bool {
         self.backpressure.as_ref().is_some_and(|it| {
             it.commands.load.count + it.queries.load.count + it.operations.len() > 0
         })
@@ -131,17 +136,16 @@ impl Admission {
 
     /// Refuses the requests that have waited too long, and passes on those for which the machine has room.
     #[inline]
-    pub(super) fn release_held(&mut self, driver: &mut DriverParts<'_>) {
+    pub(super) fn release_throttled(&mut self, driver: &mut DriverParts<'_>) {
         let Some(pressure) = &mut self.backpressure else { return };
         pressure.commit_time.follow(driver.state);
         pressure.report.expire(driver.state);
-        if pressure.commands.load.count + driver.entries().1 == 0 {
-            pressure.commands.end_overload();
-        }
-        if !self.holds_requests() {
+        if !self.has_throttled() {
             return;
         }
-        if self.pressure().look_at <= driver.state.now {
+        if self.pressure().look_at <= driver.state.now
+            || commands::is_leaving(driver.state) && self.throttled_commands() > 0
+        {
             self.pressure().look_at = driver.state.after(LOOK_EACH);
             self.refuse_late_commands(driver);
             self.refuse_late_queries(driver);

@@ -138,6 +138,8 @@ fn byte_limit_covers_the_mailbox_and_the_waiting_commands() {
     let waiting = Pending { others: Load { count: 1, bytes: 30 }, ..Pending::default() };
     assert!(take(&intake, &mut Box::<Batch>::default(), waiting));
     assert!(propose(&intake, 10) && !propose(&intake, 11) && propose(&intake, 10));
+    intake.release(0, 1, 30);
+    assert!(propose(&intake, 50), "the first command has entered the log");
 }
 
 #[test]

@@ -73,8 +73,8 @@ pub(super) async fn run(world: Arc<World>) {
 }
 
 fn settings(world: &World) -> Settings {
-    // Replicas evict entries only once half of the host's budget is used.
-    let accepted_max = world.setup.tail_bytes_max / 2 / ENTRY_BYTES;
+    // The waiting commands of one group may take a quarter of the host's budget.
+    let accepted_max = world.setup.tail_bytes_max / 4 / ENTRY_BYTES;
     Settings {
         request_timeout: Options::new(world.ids[0]).request_timeout,
         accepted_max,

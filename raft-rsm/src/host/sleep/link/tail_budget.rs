@@ -79,10 +79,11 @@ impl TailBudget {
         }
     }
 
-    /// Returns how large the waiting commands of a replica may become, if they now take `share`.
+    /// Returns how large the waiting commands of a replica may become, if they now take `share`. It leaves
+    /// half of the free room to the other groups, whose bursts would otherwise fail beside an overloaded one.
     pub(crate) fn waiting_bytes_max(&self, share: usize) -> usize {
         let others = self.command_bytes.load(Ordering::Relaxed).saturating_sub(share);
-        (self.bytes_max / 2).saturating_sub(others)
+        (self.bytes_max / 2).saturating_sub(others) / 2
     }
 
     /// Registers the replica to be woken as soon as the budget is no longer nearly full.
@@ -109,4 +110,16 @@ impl TailBudget {
     fn nearly_full_bytes(&self) -> usize {
         self.bytes_max / 4 * 3
     }
+}
+
+#[test]
+fn overloaded_groups_leave_room_for_waiting_commands() {
+    let budget = TailBudget::new(1600);
+    let mut shares = [0; 3];
+    for share in &mut shares {
+        budget.set_waiting(share, budget.waiting_bytes_max(0));
+    }
+    assert_eq!((shares, budget.waiting_bytes_max(0)), ([400, 200, 100], 50));
+    budget.set_waiting(&mut shares[0], 0);
+    assert_eq!(budget.waiting_bytes_max(shares[1]), 350);
 }

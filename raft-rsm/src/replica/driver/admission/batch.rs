@@ -17,7 +17,6 @@ use raft_core::LogIndex;
 use super::Proposal;
 use super::gate::Gate;
 use super::large::LargeCommands;
-use crate::codec::payload::UnusedBytes;
 use crate::error::ProposeError;
 use crate::replica::driver::state::State;
 use crate::replica::intake::Load;
@@ -36,9 +35,6 @@ pub(super) struct Batch {
     ends: VecDeque<LogIndex>,
     /// `None` unless `Options::large_command_bytes` is set.
     large: Option<Box<LargeCommands<Proposal>>>,
-    unused: UnusedBytes,
-    /// How many bytes the last popped command occupied in a shared buffer.
-    shared_bytes: usize,
 }
 
 impl Batch {
@@ -73,11 +69,11 @@ impl Batch {
         self.due_at(gate, state) <= state.now
     }
 
-    /// Adds the large commands that are due, and returns whether there were any. `held` commands have left the
+    /// Adds the large commands that are due, and returns whether there were any. `throttled` commands have left the
     /// batch, but are not in the log yet.
-    pub(super) fn add_due_large(&mut self, held: usize, state: &State) -> bool {
+    pub(super) fn add_due_large(&mut self, throttled: usize, state: &State) -> bool {
         let Some(large) = &mut self.large else { return false };
-        let last = LogIndex(state.node.last().index.0.saturating_add(held as u64));
+        let last = LogIndex(state.node.last().index.0.saturating_add(throttled as u64));
         let due = large.take_due(state.applied, last, state.now);
         let is_due = !due.is_empty();
         due.into_iter().for_each(|proposal| self.add(proposal));
@@ -89,24 +85,17 @@ impl Batch {
         all.into_iter().for_each(|proposal| self.add(proposal));
     }
 
-    /// Returns the next command. The caller must then report to [`Batch::count`] whether it was accepted.
     pub(super) fn pop(&mut self, state: &State) -> Option<Proposal> {
-        let Some(mut proposal) = self.commands.pop_front() else {
-            self.bytes = 0;
-            self.release_at = state.after(state.options.batch_delay_max);
+        let next = self.commands.pop_front();
+        if next.is_none() {
             self.note_end(state);
-            return None;
-        };
-        self.shared_bytes = self.unused.prepare(&mut proposal.draft);
-        Some(proposal)
-    }
-
-    /// Records whether the last popped command has become an entry.
-    pub(super) fn count(&mut self, is_accepted: bool) {
-        self.unused.count(self.shared_bytes, is_accepted);
+        }
+        next
     }
 
     fn note_end(&mut self, state: &State) {
+        self.bytes = 0;
+        self.release_at = state.after(state.options.batch_delay_max);
         let ends = &mut self.ends;
         let last = state.node.last().index;
         if ends.back() != Some(&last) {

@@ -46,7 +46,7 @@ impl Proposal {
 
 impl Admission {
     pub(crate) fn add_command(&mut self, proposal: Proposal, state: &State) {
-        if self.backpressure.as_ref().is_some_and(|it| it.awaits_shutdown) {
+        if self.backpressure.as_ref().is_some_and(|it| it.awaits_shutdown()) {
             return proposal.respond.fail(ProposeError::Stopped);
         }
         self.gate.command_arrived(state);
@@ -58,32 +58,36 @@ impl Admission {
         if self.batch.is_due(&self.gate, driver.state) {
             self.release_batch(driver);
         }
-        if self.batch.add_due_large(self.held_commands(), driver.state) {
+        if self.batch.add_due_large(self.throttled_commands(), driver.state) {
             self.release_batch(driver);
         }
     }
 
     pub(super) fn release_batch(&mut self, driver: &mut DriverParts<'_>) {
-        let wanted = if self.held_commands() > 0 { 0 } else { self.batch.len() };
+        let is_ready = Gate::hold(driver.duties, driver.state).is_none();
+        let wanted = if self.throttled_commands() > 0 { 0 } else { self.batch.len() };
         let mut room = self.room_for_commands(wanted, driver);
-        while let Some(proposal) = self.batch.pop(driver.state) {
-            let is_appended = if room > 0 {
+        while let Some(mut proposal) = self.batch.pop(driver.state) {
+            let shared_bytes = self.unused.prepare(&mut proposal.draft);
+            // Opening or closing a session gives the machine no work.
+            let is_free = is_ready && matches!(proposal.respond, Proposer::Session(_));
+            let is_appended = if is_free || room > 0 {
                 self.append(proposal, driver)
             } else {
-                self.hold_command(proposal, driver);
+                self.throttle_command(proposal, driver);
                 false
             };
-            room -= usize::from(is_appended);
-            self.batch.count(is_appended);
+            room -= usize::from(is_appended && !is_free);
+            self.unused.count(shared_bytes, is_appended);
         }
     }
 
-    pub(super) fn held_commands(&self) -> usize {
+    pub(super) fn throttled_commands(&self) -> usize {
         self.backpressure.as_ref().map_or(0, |it| it.commands.load.count)
     }
 
     pub(super) fn release_commands(&mut self, driver: &mut DriverParts<'_>) {
-        for _ in 0..self.room_for_commands(self.held_commands(), driver) {
+        for _ in 0..self.room_for_commands(self.throttled_commands(), driver) {
             let Some(proposal) = self.pressure().commands.release() else { break };
             self.append(proposal, driver);
         }
@@ -97,20 +101,14 @@ impl Admission {
         }
         let (completed, backlog) = driver.entries();
         // The core then refuses each command, and names the next leader.
-        let is_leaving =
-            !state.leads() || state.node.transferring().is_some() || state.is_retiring();
-        if is_leaving || backlog.saturating_add(wanted) <= WINDOW_MIN {
+        if is_leaving(state) || backlog.saturating_add(wanted) <= WINDOW_MIN {
             return wanted;
         }
         let pressure = self.pressure();
-        let progress = Progress {
-            now: state.now,
-            completed,
-            backlog,
-            capacity: driver.meter.capacity(Call::Apply),
-            delay: pressure.commit_time.usual,
-        };
-        pressure.command_window.grant(wanted, &progress, |size| size)
+        let capacity = driver.meter.capacity(Call::Apply);
+        let delay = pressure.commit_time.usual.saturating_add(capacity.subscription_time);
+        let progress = Progress { now: state.now, completed, backlog, capacity, delay };
+        pressure.command_window.grant(wanted, progress, |size| size)
     }
 
     /// Returns whether the proposal has become an entry.
@@ -135,7 +133,7 @@ impl Admission {
 
     /// Lets a command wait, if there is memory for it. The intake has already checked the node's own limits.
     #[cold]
-    fn hold_command(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) {
+    fn throttle_command(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) {
         let ticket = proposal.ticket();
         let throttle = &mut self.pressure().commands;
         let load = throttle.load + Load { count: 1, bytes: ticket.bytes };
@@ -145,13 +143,15 @@ impl Admission {
             && (load.count == 1 || load.bytes <= usable(options.requests_pending_bytes_max))
             && memory_bytes(load) <= usable(settings.waiting_bytes_max);
         match fits {
-            true => throttle.hold(proposal, ticket),
+            true => throttle.push(proposal, ticket),
             false => self.refuse_command(proposal, driver),
         }
     }
 
     pub(super) fn refuse_late_commands(&mut self, driver: &mut DriverParts<'_>) {
-        for late in self.pressure().commands.take_late(driver.state) {
+        // The successor of a stalled leader probably stalls too, and cannot know how long a command has waited here.
+        let is_hurried = is_leaving(driver.state) && driver.duties.is_machine_blocked();
+        for late in self.pressure().commands.take_late(driver.state, is_hurried) {
             self.refuse_command(late, driver);
         }
     }
@@ -163,6 +163,10 @@ impl Admission {
         }
         proposal.respond.fail(ProposeError::Busy);
     }
+}
+
+pub(super) fn is_leaving(state: &State) -> bool {
+    !state.leads() || state.node.transferring().is_some() || state.is_retiring()
 }
 
 impl DriverParts<'_> {

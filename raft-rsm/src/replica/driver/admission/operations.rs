@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::gate::Gate;
-use super::{Admission, DriverParts};
+use super::{Admission, Backpressure, DriverParts};
 use crate::replica::request::Request;
 
 /// After this time, an operation overtakes the commands.
@@ -16,6 +16,12 @@ pub(crate) enum Operation {
     Request(Request),
     /// With the time of its arrival.
     Shutdown(Duration),
+}
+
+impl Backpressure {
+    pub(super) fn awaits_shutdown(&self) -> bool {
+        self.operations.iter().any(|(it, _)| matches!(it, Operation::Shutdown(_)))
+    }
 }
 
 impl Admission {
@@ -29,14 +35,15 @@ impl Admission {
         self.release_batch(driver);
         let state = &*driver.state;
         let is_first = self.backpressure.as_ref().is_none_or(|it| it.operations.is_empty());
-        if is_first && (self.held_commands() == 0 || Gate::hold(driver.duties, state).is_some()) {
+        if is_first
+            && (self.throttled_commands() == 0 || Gate::hold(driver.duties, state).is_some())
+        {
             return Some(operation);
         }
         let is_shutdown = matches!(operation, Operation::Shutdown(_));
         // The callers of the only voter have no other node. The last fifth of its time is for the commands in its log.
         let is_last_chance = is_shutdown && state.node.configuration().voters().len() == 1;
         let wait = if is_last_chance { state.options.shutdown_timeout / 5 * 4 } else { WAIT_MAX };
-        self.pressure().awaits_shutdown |= is_shutdown;
         self.pressure().operations.push_back((operation, state.after(wait)));
         None
     }
@@ -47,8 +54,6 @@ impl Admission {
         if pressure.commands.load.count > 0 && now < *until {
             return None;
         }
-        let (operation, _) = pressure.operations.pop_front()?;
-        pressure.awaits_shutdown &= !matches!(operation, Operation::Shutdown(_));
-        Some(operation)
+        pressure.operations.pop_front().map(|(operation, _)| operation)
     }
 }

@@ -24,7 +24,7 @@ impl Admission {
                 passed += usize::from(query.is_plain());
                 query.is_plain() && passed > room
             };
-            queries.extract_if(.., is_excess).for_each(|query| self.hold_query(query, driver));
+            queries.extract_if(.., is_excess).for_each(|query| self.throttle_query(query, driver));
         }
         driver.applying.push_queries(queries);
     }
@@ -37,8 +37,8 @@ impl Admission {
     }
 
     pub(super) fn release_queries(&mut self, driver: &mut DriverParts<'_>) {
-        let held = self.pressure().queries.load.count;
-        let room = self.room_for_queries(held, driver);
+        let waiting = self.pressure().queries.load.count;
+        let room = self.room_for_queries(waiting, driver);
         let released = std::iter::from_fn(|| self.pressure().queries.release());
         let awaited = released.filter(|query| driver.callers.queries.is_awaited(query.id));
         driver.applying.push_queries(awaited.take(room).collect());
@@ -63,11 +63,11 @@ impl Admission {
         let divisor = if driver.state.is_behind() { 3 } else { 1 };
         // The running query has left the applier's queue, but takes a place in the window.
         let places = |size: usize| ((size - 1) / divisor).max(1);
-        self.pressure().query_window.grant(wanted, &progress, places)
+        self.pressure().query_window.grant(wanted, progress, places)
     }
 
     #[cold]
-    fn hold_query(&mut self, query: Query, driver: &mut DriverParts<'_>) {
+    fn throttle_query(&mut self, query: Query, driver: &mut DriverParts<'_>) {
         let source = driver.callers.queries.connection_of(query.id).map(Source::Connection);
         let (patience, arrived_at) = match query.form {
             // As for a forwarded command, the request timeout must cover the answer too.
@@ -79,13 +79,13 @@ impl Admission {
         let throttle = &mut self.pressure().queries;
         let count_max = throttle.usable_part(driver.state.options.queries_pending_max, &ticket);
         match throttle.load.count < count_max {
-            true => throttle.hold(query, ticket),
+            true => throttle.push(query, ticket),
             false => self.refuse_query(query, driver),
         }
     }
 
     pub(super) fn refuse_late_queries(&mut self, driver: &mut DriverParts<'_>) {
-        for late in self.pressure().queries.take_late(driver.state) {
+        for late in self.pressure().queries.take_late(driver.state, false) {
             // At its deadline, a query times out like any other.
             if driver.state.now < late.deadline {
                 self.refuse_query(late, driver);

@@ -3,6 +3,7 @@ use std::sync::{Arc, Mutex};
 use raft_core::Node;
 
 use super::*;
+use crate::codec::payload::Draft;
 use crate::replica::driver::fixtures::*;
 use crate::replica::machine::Value;
 use crate::replica::metrics::{Call, Recorded};
@@ -54,7 +55,7 @@ impl Stand {
     fn pass(&mut self, time: Duration) -> usize {
         self.state.now += time;
         self.with(|admission, driver| {
-            admission.release_held(driver);
+            admission.release_throttled(driver);
             admission.release_due(driver);
             driver.entries().1
         })
@@ -102,6 +103,21 @@ fn costly_burst_meets_a_window_that_the_callers_needed() {
     stand.serve_cheap_commands(20);
     assert_eq!(stand.propose(1000, Local), 41);
     assert_eq!(stand.apply(41, 50 * MS), 4, "100 ms of work, and two more");
+}
+
+#[test]
+fn new_sessions_neither_wait_nor_open_the_window() {
+    let mut stand = Stand::new();
+    for _ in 0..100 {
+        let draft = Draft::open(stand.state.options.session_limits());
+        let respond = Proposer::Session(caller().0);
+        let proposal = Proposal { draft, respond, patience: Local, arrived_at: stand.state.now };
+        stand.admission.add_command(proposal, &stand.state);
+    }
+    assert_eq!(stand.propose(0, Local), 100);
+    assert_eq!(stand.propose(100, Local), 100);
+    stand.state.applied = stand.state.node.last().index;
+    assert_eq!(stand.pass(MS), 6);
 }
 
 #[test]
@@ -163,9 +179,10 @@ fn queue_is_short_only_while_the_overload_lasts() {
     assert_eq!(refused[..], [&[0; 9][..], &[1; 11], &[9, 1, 1]].concat());
     stand.apply(6, MS);
     stand.apply(1, MS);
+    stand.pass(2 * SECOND);
     stand.propose(99, Local);
     stand.pass(9 * SECOND);
-    assert_eq!(stand.refused(), 0, "the machine has run out of commands");
+    assert_eq!(stand.refused(), 0, "the queue has been empty for a while");
 }
 
 #[test]

@@ -4,9 +4,9 @@
 //! out a light one.
 //!
 //! - A [`Patience::Client`] waits briefly, because a client repeats a refused request by itself.
-//! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds. Once they
-//!   have been late for as long again, the overload lasts. A long queue then only delays the successes, so requests
-//!   wait briefly. This ends once the machine runs out of commands, or none has been late for the same time.
+//! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds. If some
+//!   are still late a whole request timeout after the first one, the overload lasts. A long queue then only delays
+//!   the successes, so they wait briefly. This ends once their queue has been empty for that brief time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -83,19 +83,27 @@ impl<T> Queue<T> {
 }
 
 pub(super) struct Throttle<T> {
-    /// Indexed by [`Ticket::queue`].
+    /// The queue of all other callers, and that of the clients.
     queues: [Queue<T>; 2],
     /// The queue that had the latest turn.
     served: usize,
     pub(super) load: Load,
     /// The first and the latest time at which a request other than a client's was late, in the present overload.
     late_at: Option<(Duration, Duration)>,
+    /// When such a request was last seen waiting.
+    waited_at: Duration,
 }
 
 impl<T> Default for Throttle<T> {
     fn default() -> Throttle<T> {
         let queues = [(); 2].map(|()| Queue { lists: BTreeMap::new(), served: None });
-        Throttle { queues, served: 0, load: Load::default(), late_at: None }
+        Throttle {
+            queues,
+            served: 0,
+            load: Load::default(),
+            late_at: None,
+            waited_at: Duration::ZERO,
+        }
     }
 }
 
@@ -109,7 +117,7 @@ impl<T> Throttle<T> {
         if waited >= Some(CLIENT_WAIT_MAX) { max - max / 8 } else { max }
     }
 
-    pub(super) fn hold(&mut self, request: T, ticket: Ticket) {
+    pub(super) fn push(&mut self, request: T, ticket: Ticket) {
         self.load.add(ticket.bytes);
         let list = self.queues[ticket.queue()].lists.entry(ticket.caller).or_default();
         list.push_back((ticket, request));
@@ -124,13 +132,17 @@ impl<T> Throttle<T> {
         Some(request)
     }
 
-    /// Returns the requests that have waited too long, and must be refused. It looks at each caller.
-    pub(super) fn take_late(&mut self, state: &State) -> Vec<T> {
+    /// Returns the requests that have waited too long, and must be refused. `is_hurried` shortens the waits as a
+    /// lasting overload does.
+    pub(super) fn take_late(&mut self, state: &State, is_hurried: bool) -> Vec<T> {
         let now = state.now;
         let timeout = state.options.request_timeout;
-        self.late_at.take_if(|(_, last)| now.saturating_sub(*last) >= timeout);
-        let is_lasting =
-            self.late_at.is_some_and(|(first, last)| last.saturating_sub(first) >= timeout);
+        self.late_at.take_if(|_| now.saturating_sub(self.waited_at) >= timeout / LASTING_PART);
+        if !self.queues[0].lists.is_empty() {
+            self.waited_at = now;
+        }
+        let late_for = self.late_at.map(|(first, last)| last.saturating_sub(first));
+        let is_lasting = is_hurried || late_for >= Some(timeout);
         let is_late = |(it, _): &&(Ticket, T)| {
             now.saturating_sub(it.arrived_at) >= it.wait_max(timeout, is_lasting)
         };
@@ -148,10 +160,6 @@ impl<T> Throttle<T> {
             });
         }
         late
-    }
-
-    pub(super) fn end_overload(&mut self) {
-        self.late_at = None;
     }
 
     pub(super) fn retain(&mut self, keeps: impl Fn(&T) -> bool) {

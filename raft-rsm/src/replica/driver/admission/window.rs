@@ -35,6 +35,7 @@ const BURST_GROWTH: f64 = 10.0;
 const FLIGHTS_KEPT: u32 = 5;
 
 /// The state of the machine when requests want to enter the window.
+#[derive(Copy, Clone)]
 pub(super) struct Progress {
     pub(super) now: Duration,
     /// A running count of the requests that the machine has completed.
@@ -42,7 +43,7 @@ pub(super) struct Progress {
     /// The requests in the window.
     pub(super) backlog: usize,
     pub(super) capacity: Capacity,
-    /// The time that a request needs to reach the machine, which would be idle if the window did not cover it.
+    /// The time that each flight needs apart from its calls. If the window did not cover it, the machine would idle.
     pub(super) delay: Duration,
 }
 
@@ -55,19 +56,17 @@ pub(super) struct Window {
     /// The time of one call in the latest flight.
     pace: Duration,
     /// Whether requests have waited from the start to the end of the latest flight.
-    is_burst: bool,
+    grows: bool,
     /// The time of the latest grant, and whether it has left requests waiting.
     granted_at: Duration,
     is_full: bool,
 }
 
 struct Flight {
+    start: Progress,
     size: u64,
-    was_full: bool,
-    /// The counters at its start.
-    completed: u64,
-    calls: u64,
-    busy: Duration,
+    /// Whether requests had to wait at its start.
+    is_burst: bool,
 }
 
 impl Window {
@@ -75,46 +74,44 @@ impl Window {
     pub(super) fn grant(
         &mut self,
         wanted: usize,
-        progress: &Progress,
+        progress: Progress,
         places: impl Fn(usize) -> usize,
     ) -> usize {
-        let Progress { now, completed, backlog, capacity, delay } = *progress;
+        let Progress { now, backlog, capacity, delay, .. } = progress;
         let time = BACKLOG.saturating_add(delay);
         let kept = time.saturating_mul(FLIGHTS_KEPT);
-        self.end_flight(progress, kept);
+        self.end_flight(&progress, kept);
 
-        let growth = if self.is_burst { BURST_GROWTH } else { 2.0 };
-        let by_use = growth * self.used * faded(now.saturating_sub(self.used_at), kept);
+        let growth = if self.grows { BURST_GROWTH } else { 2.0 };
+        let by_use = START.max(growth * self.used * faded(now.saturating_sub(self.used_at), kept));
         let by_cost = time.div_duration_f64(self.pace.max(capacity.pace()));
-        let size = (by_use.max(START).min(by_cost) as usize).saturating_add(WINDOW_MIN);
-        let granted = places(size).saturating_sub(backlog).min(wanted);
+        let size = (by_use.min(by_cost) as usize).saturating_add(WINDOW_MIN);
+        // A few more commands would take a commit of their own, just before the window grows.
+        let awaits_growth = by_use < by_cost && self.flight.as_ref().is_some_and(|it| it.is_burst);
+        let room = if awaits_growth { 0 } else { places(size).saturating_sub(backlog) };
+        let granted = room.min(wanted);
 
         self.granted_at = now;
         self.is_full = granted < wanted;
         // Only a flight that contains the first requests of a burst shows what they cost.
-        self.flight.take_if(|flight| self.is_full && !flight.was_full);
-        self.flight.get_or_insert(Flight {
-            size: (backlog + granted) as u64,
-            was_full: self.is_full,
-            completed,
-            calls: capacity.calls,
-            busy: capacity.busy,
-        });
+        self.flight.take_if(|flight| self.is_full && !flight.is_burst);
+        let size = (backlog + granted) as u64;
+        self.flight.get_or_insert(Flight { start: progress, size, is_burst: self.is_full });
         granted
     }
 
-    fn end_flight(&mut self, progress: &Progress, kept: Duration) {
-        let completed = |flight: &Flight| progress.completed.saturating_sub(flight.completed);
-        let has_ended = |it: &mut Flight| progress.backlog == 0 || completed(it) >= it.size;
+    fn end_flight(&mut self, end: &Progress, kept: Duration) {
+        let completed = |flight: &Flight| end.completed.saturating_sub(flight.start.completed);
+        let has_ended = |it: &mut Flight| end.backlog == 0 || completed(it) >= it.size;
         let Some(flight) = self.flight.take_if(has_ended) else { return };
+        // Before its first call, a machine has completed only entries that say nothing about it.
+        let size = if end.capacity.calls == 0 { 0 } else { completed(&flight).min(flight.size) };
         // The flight may have ended long ago, just after the previous grant.
         let earlier = self.used * faded(self.granted_at.saturating_sub(self.used_at), kept);
-        self.used = earlier.max(completed(&flight).min(flight.size) as f64);
+        self.used = earlier.max(size as f64);
         self.used_at = self.granted_at;
-        self.is_burst = flight.was_full && self.is_full;
-        let calls = u32::try_from(progress.capacity.calls - flight.calls).unwrap_or(u32::MAX);
-        let took = progress.capacity.busy - flight.busy;
-        self.pace = took.checked_div(calls).unwrap_or_default();
+        self.grows = flight.is_burst && self.is_full;
+        self.pace = end.capacity.pace_since(&flight.start.capacity);
     }
 }
 
