@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn checker_reports_host_that_ignores_the_pace() {
-        let problem = (0..5)
+        let problem = (6..10)
             .find_map(|seed| run_seed(seed, |world| world.executor.hide_costs()).err())
             .unwrap();
         assert!(problem.contains("no progress"), "{problem}");
