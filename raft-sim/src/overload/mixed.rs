@@ -162,7 +162,8 @@ impl Work {
                 load.import(path, costs, width).await;
             }
             Work::CostlyBurst { cost } => {
-                check_excess(load, async { load.costing(cost).send(path, EXCESS) }).await?;
+                let costs = vec![cost; EXCESS as usize];
+                check_excess(load, load.import(path, costs, EXCESS as usize)).await?;
             }
             Work::Job { lasts, operator_after } => {
                 let operator = async {
@@ -180,7 +181,8 @@ impl Work {
     }
 }
 
-/// Demands that few of the commands of `send` wait in the leader's log, or end in doubt.
+/// Demands that few of the commands of `send` end in doubt, and that few wait in the leader's log until `send` ends.
+/// After a stall, the cheap commands that have waited for it may all enter at once.
 async fn check_excess(load: &Load, send: impl Future<Output = ()>) -> Result<(), String> {
     let since = load.executor.now();
     let mut backlog_max = 0;
@@ -190,7 +192,8 @@ async fn check_excess(load: &Load, send: impl Future<Output = ()>) -> Result<(),
             load.executor.sleep(100 * MS).await;
         }
     };
-    beside(watch, send.then(|()| load.drain())).await;
+    beside(watch, send).await;
+    load.drain().await;
     let in_doubt = load.commands(Outcome::InDoubt, since);
     if in_doubt <= ADMITTED_MAX && backlog_max <= ADMITTED_MAX.into() {
         return Ok(());
