@@ -1,7 +1,9 @@
 //! The counters and latency histograms of a node's work.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
+use crate::deduplication::nanos;
 use crate::options::Options;
 use crate::replica::driver::Capacity;
 use crate::transport::TransportCounters;
@@ -62,7 +64,7 @@ impl Call {
 pub(crate) struct Timed {
     pub(crate) latencies: Latencies,
     pub(crate) capacity: Capacity,
-    warn_at: Duration,
+    warn_at_nanos: u64,
 }
 
 /// The part of the [`Metrics`] that the replica records. Many replicas of a host never get a request, so the
@@ -76,7 +78,7 @@ pub(crate) struct Recorded {
     /// By [`Call`].
     timed: [Option<Box<Timed>>; 2],
     /// A call that takes longer gets a warning.
-    call_time_max: Option<Duration>,
+    call_nanos_max: Option<NonZeroU64>,
     pub(crate) proposal_latencies: Option<Box<Latencies>>,
     pub(crate) read_latencies: Option<Box<Latencies>>,
     pub(crate) write_latencies: Latencies,
@@ -84,7 +86,8 @@ pub(crate) struct Recorded {
 
 impl Recorded {
     pub(crate) fn new(options: &Options) -> Recorded {
-        Recorded { call_time_max: Some(options.core.election_timeout), ..Recorded::default() }
+        let call_nanos_max = NonZeroU64::new(nanos(options.core.election_timeout));
+        Recorded { call_nanos_max, ..Recorded::default() }
     }
 
     pub(crate) fn timed(&mut self, call: Call) -> &mut Timed {
@@ -97,10 +100,10 @@ impl Recorded {
 
     /// Returns whether a call that has ended at the time `now` gets a warning.
     pub(crate) fn take_warning(&mut self, call: Call, took: Duration, now: Duration) -> bool {
-        let warns =
-            self.call_time_max.is_some_and(|max| took > max) && self.timed(call).warn_at <= now;
+        let warns = self.call_nanos_max.is_some_and(|max| nanos(took) > max.get())
+            && self.timed(call).warn_at_nanos <= nanos(now);
         if warns {
-            self.timed(call).warn_at = now.saturating_add(WARN_EACH);
+            self.timed(call).warn_at_nanos = nanos(now.saturating_add(WARN_EACH));
         }
         warns
     }

@@ -83,6 +83,8 @@ struct Backpressure {
     /// Each operation that waits behind the commands, with the end of its wait.
     operations: VecDeque<(Operation, Duration)>,
     report: OverloadReport,
+    /// The hold that the node has logged since it last appended a command.
+    logged_hold: Option<gate::Hold>,
     /// The time of the next look for late requests.
     look_at: Duration,
 }

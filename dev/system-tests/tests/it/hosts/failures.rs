@@ -190,7 +190,7 @@ fn hanging_group_leaves_a_share_of_its_connection() {
     site.start_host(1, |it| {
         it.machine(move |_| Gated(Arc::clone(&shared)))
             .options(|_, options| options.request_timeout = Duration::from_secs(3600))
-            .limits(|limits| limits.requests_inflight_max = 16)
+            .limits(|limits| limits.requests_inflight_max = 4)
     });
     block_on(site.host_client.create::<Gated>(ONE, &node_ids(&[1]))).unwrap();
     site.create(TWO, &[1]).unwrap();
@@ -203,7 +203,8 @@ fn hanging_group_leaves_a_share_of_its_connection() {
     let text = "wait".to_owned();
     let results = block_on(join_all((0..40).map(|_| hanging.propose(&text))));
     let in_doubt = results.iter().filter(|it| it.as_ref().is_err_and(|it| it.may_take_effect()));
-    assert!(in_doubt.count() >= 8);
+    // Only the few commands in the log keep their places, so the connection has fewer places than those.
+    assert!(in_doubt.count() >= 2);
     eventually("the other group", || block_on(client.group::<Sum>(TWO).query(&())).ok());
 }
 

@@ -87,9 +87,11 @@ impl Admission {
     }
 
     pub(super) fn release_commands(&mut self, driver: &mut DriverParts<'_>) {
-        for _ in 0..self.room_for_commands(self.throttled_commands(), driver) {
-            let Some(proposal) = self.pressure().commands.release() else { break };
-            self.append(proposal, driver);
+        let mut room = self.room_for_commands(self.throttled_commands(), driver);
+        while room > 0
+            && let Some(proposal) = self.pressure().commands.release()
+        {
+            room -= usize::from(self.append(proposal, driver));
         }
     }
 
@@ -106,7 +108,7 @@ impl Admission {
         }
         let pressure = self.pressure();
         let capacity = driver.meter.capacity(Call::Apply);
-        let delay = pressure.commit_time.usual.saturating_add(capacity.subscription_time);
+        let delay = pressure.commit_time.usual;
         let progress = Progress { now: state.now, completed, backlog, capacity, delay };
         pressure.command_window.grant(wanted, progress, |size| size)
     }
@@ -121,6 +123,7 @@ impl Admission {
                 driver.callers.add_proposal(id, respond, driver.state);
                 if let Some(pressure) = &mut self.backpressure {
                     pressure.commit_time.appended(id.index, driver.state.now);
+                    pressure.logged_hold = None;
                 }
                 true
             }
@@ -158,7 +161,7 @@ impl Admission {
 
     fn refuse_command(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) {
         match Gate::hold(driver.duties, driver.state) {
-            Some(hold) => self.gate.log_refusal(hold, driver.state),
+            Some(hold) => hold.log_once(&mut self.pressure().logged_hold, driver.state),
             None => self.pressure().report.count_refusal(Call::Apply, driver),
         }
         proposal.respond.fail(ProposeError::Busy);

@@ -32,8 +32,9 @@ pub(crate) enum Hold {
 }
 
 impl Hold {
-    fn reason(self) -> &'static str {
-        match self {
+    /// Is called when a command has got `Busy` during this hold. That error cannot name the reason, so the log does.
+    pub(super) fn log_once(self, logged: &mut Option<Hold>, state: &State) {
+        let reason = match self {
             Hold::Founding => {
                 "the new cluster has not recorded its voters; check that they all run"
             }
@@ -41,6 +42,9 @@ impl Hold {
             Hold::LoadingState => {
                 "it is still restoring its state or applying its log; wait for it"
             }
+        };
+        if logged.replace(self) != Some(self) {
+            tracing::warn!(node = %state.node.id(), "the leader is not ready for commands yet: {reason}");
         }
     }
 }
@@ -51,8 +55,6 @@ pub(crate) struct Gate {
     claimants: Box<[NodeId]>,
     /// `None` if the commands of a new cluster do not wait for its first version.
     first_version: Option<Box<FirstVersionWait>>,
-    /// The hold that the node has logged since it last passed a command on.
-    logged: Option<Hold>,
 }
 
 /// The latest term in which commands have waited for the first version, and the end of that wait.
@@ -80,13 +82,6 @@ impl Gate {
             Some(Hold::LoadingState)
         } else {
             None
-        }
-    }
-
-    /// Is called when a command has got `Busy` during a hold. That error cannot name the reason, so the log does, once.
-    pub(super) fn log_refusal(&mut self, hold: Hold, state: &State) {
-        if self.logged.replace(hold) != Some(hold) {
-            tracing::warn!(node = %state.node.id(), "the leader is not ready for commands yet: {}", hold.reason());
         }
     }
 
@@ -129,7 +124,6 @@ impl Gate {
         duties: &mut Duties,
         state: &mut State,
     ) -> Result<EntryId, ProposeError> {
-        self.logged = None;
         if state.leads() {
             self.admit(&mut draft, duties, state)?;
         }

@@ -17,8 +17,8 @@ const PERIOD: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct OverloadReport {
     pub(super) overload: Option<Overload>,
-    /// The time of the first refusal in this period, and the machine's busy time until then.
-    first: Option<(Duration, Duration)>,
+    /// The time of the first refusal in this period, and the machine's busy seconds until then.
+    first: Option<(Duration, f64)>,
     pub(super) ends_at: Option<Duration>,
 }
 
@@ -31,7 +31,7 @@ impl OverloadReport {
         let pace = meter.capacity(call).pace();
         self.first.get_or_insert((state.now, busy));
         if let Some((since, before)) = self.first.take_if(|(at, _)| *at + PERIOD <= state.now)
-            && busy - before >= (state.now - since) / 2
+            && busy - before >= (state.now - since).as_secs_f64() / 2.0
             && self.overload.is_none()
         {
             self.overload = Some(Overload { command_time: None, query_time: None });

@@ -86,8 +86,9 @@ impl Admission {
 
     pub(super) fn refuse_late_queries(&mut self, driver: &mut DriverParts<'_>) {
         for late in self.pressure().queries.take_late(driver.state, false) {
-            // At its deadline, a query times out like any other.
-            if driver.state.now < late.deadline {
+            // Near its deadline, a query is left to time out like any other.
+            let left = late.deadline.saturating_sub(driver.state.now);
+            if left > driver.state.options.request_timeout / 2 {
                 self.refuse_query(late, driver);
             }
         }

@@ -102,7 +102,7 @@ fn costly_burst_meets_a_window_that_the_callers_needed() {
     let mut stand = Stand::new();
     stand.serve_cheap_commands(20);
     assert_eq!(stand.propose(1000, Local), 41);
-    assert_eq!(stand.apply(41, 50 * MS), 4, "100 ms of work, and two more");
+    assert_eq!(stand.apply(41, 40 * MS), 4, "100 ms of work, and two more");
 }
 
 #[test]
@@ -132,11 +132,11 @@ fn window_closes_while_the_machine_is_idle() {
 fn window_stays_small_between_rare_long_commands() {
     let mut stand = Stand::new();
     stand.propose(1000, Local);
-    let mut backlog = stand.apply(1, 2 * SECOND);
-    for _ in 0..20 {
-        backlog = stand.apply(backlog, Duration::ZERO);
+    let mut backlog = 0;
+    for number in 0..500 {
+        backlog = stand.apply(1, if number % 100 == 0 { 2 * SECOND } else { Duration::ZERO });
     }
-    assert!(backlog < 10, "{backlog}");
+    assert!(backlog < 12, "{backlog}");
 }
 
 #[test]
@@ -175,8 +175,8 @@ fn queue_is_short_only_while_the_overload_lasts() {
         stand.pass(SECOND);
         stand.refused()
     };
-    let refused = [(); 23].map(|()| next_second());
-    assert_eq!(refused[..], [&[0; 9][..], &[1; 11], &[9, 1, 1]].concat());
+    let refused = [(); 18].map(|()| next_second());
+    assert_eq!(refused[..], [&[0; 9][..], &[1; 6], &[9, 1, 1]].concat());
     stand.apply(6, MS);
     stand.apply(1, MS);
     stand.pass(2 * SECOND);

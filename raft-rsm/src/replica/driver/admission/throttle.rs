@@ -4,9 +4,9 @@
 //! out a light one.
 //!
 //! - A [`Patience::Client`] waits briefly, because a client repeats a refused request by itself.
-//! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds. If some
-//!   are still late a whole request timeout after the first one, the overload lasts. A long queue then only delays
-//!   the successes, so they wait briefly. This ends once their queue has been empty for that brief time.
+//! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds. But suppose
+//!   that one is late after the waits have exceeded half of the timeout for a whole timeout. The overload then lasts,
+//!   and a long queue only delays the successes. So they wait briefly, until their queue stays empty for that time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -88,22 +88,17 @@ pub(super) struct Throttle<T> {
     /// The queue that had the latest turn.
     served: usize,
     pub(super) load: Load,
-    /// The first and the latest time at which a request other than a client's was late, in the present overload.
-    late_at: Option<(Duration, Duration)>,
-    /// When such a request was last seen waiting.
+    /// When the first queue was last seen with a request, and when its waits were last short.
     waited_at: Duration,
+    short_at: Duration,
+    is_lasting: bool,
 }
 
 impl<T> Default for Throttle<T> {
     fn default() -> Throttle<T> {
         let queues = [(); 2].map(|()| Queue { lists: BTreeMap::new(), served: None });
-        Throttle {
-            queues,
-            served: 0,
-            load: Load::default(),
-            late_at: None,
-            waited_at: Duration::ZERO,
-        }
+        let (served, load, waited_at, short_at, is_lasting) = Default::default();
+        Throttle { queues, served, load, waited_at, short_at, is_lasting }
     }
 }
 
@@ -137,12 +132,17 @@ impl<T> Throttle<T> {
     pub(super) fn take_late(&mut self, state: &State, is_hurried: bool) -> Vec<T> {
         let now = state.now;
         let timeout = state.options.request_timeout;
-        self.late_at.take_if(|_| now.saturating_sub(self.waited_at) >= timeout / LASTING_PART);
-        if !self.queues[0].lists.is_empty() {
+        self.is_lasting &= now.saturating_sub(self.waited_at) < timeout / LASTING_PART;
+        let firsts = self.queues[0].lists.values().filter_map(VecDeque::front);
+        let longest = firsts.map(|(it, _)| now.saturating_sub(it.arrived_at)).max();
+        if longest.is_some() {
             self.waited_at = now;
         }
-        let late_for = self.late_at.map(|(first, last)| last.saturating_sub(first));
-        let is_lasting = is_hurried || late_for >= Some(timeout);
+        if longest <= Some(timeout / 2) {
+            self.short_at = now;
+        }
+        let have_waits_lasted = now.saturating_sub(self.short_at) >= timeout;
+        let is_lasting = self.is_lasting || is_hurried;
         let is_late = |(it, _): &&(Ticket, T)| {
             now.saturating_sub(it.arrived_at) >= it.wait_max(timeout, is_lasting)
         };
@@ -150,9 +150,7 @@ impl<T> Throttle<T> {
         for queue in &mut self.queues {
             queue.lists.retain(|_, list| {
                 for (ticket, request) in list.drain(..list.iter().take_while(is_late).count()) {
-                    if ticket.caller.patience != Patience::Client {
-                        self.late_at.get_or_insert((now, now)).1 = now;
-                    }
+                    self.is_lasting |= have_waits_lasted && ticket.queue() == 0;
                     self.load.remove(ticket.bytes);
                     late.push(request);
                 }

@@ -9,8 +9,8 @@
 //!
 //! - Twice the largest recent flight that the machine has completed, or ten times while a burst fills the window.
 //!   This number fades with the wall time, so it is small after idleness or a stall.
-//! - The calls that fit into [`BACKLOG`] plus a commit. Their cost is that in the latest flight, or the mean of some
-//!   seconds if that is higher. The mean includes the rare long calls that a flight misses.
+//! - The calls that fit into [`BACKLOG`] plus a commit and the subscriptions. Their cost is that in the latest flight,
+//!   or the mean of some seconds if that is higher. The mean includes the rare long calls that a flight misses.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ const START: f64 = 4.0;
 const BURST_GROWTH: f64 = 10.0;
 
 /// A flight is forgotten after this many times [`BACKLOG`] plus a commit, which is the usual limit of its time.
-const FLIGHTS_KEPT: u32 = 5;
+const FLIGHTS_KEPT: f64 = 5.0;
 
 /// The state of the machine when requests want to enter the window.
 #[derive(Copy, Clone)]
@@ -43,7 +43,7 @@ pub(super) struct Progress {
     /// The requests in the window.
     pub(super) backlog: usize,
     pub(super) capacity: Capacity,
-    /// The time that each flight needs apart from its calls. If the window did not cover it, the machine would idle.
+    /// The time that a request needs to reach the machine, which would be idle if the window did not cover it.
     pub(super) delay: Duration,
 }
 
@@ -53,8 +53,8 @@ pub(super) struct Window {
     /// The size of the largest recent flight, at the time `used_at`.
     used: f64,
     used_at: Duration,
-    /// The time of one call in the latest flight.
-    pace: Duration,
+    /// The seconds of one call in the latest flight.
+    pace: f64,
     /// Whether requests have waited from the start to the end of the latest flight.
     grows: bool,
     /// The time of the latest grant, and whether it has left requests waiting.
@@ -78,16 +78,18 @@ impl Window {
         places: impl Fn(usize) -> usize,
     ) -> usize {
         let Progress { now, backlog, capacity, delay, .. } = progress;
-        let time = BACKLOG.saturating_add(delay);
-        let kept = time.saturating_mul(FLIGHTS_KEPT);
+        let time = BACKLOG.saturating_add(delay).as_secs_f64() + capacity.subscriptions;
+        let kept = time * FLIGHTS_KEPT;
         self.end_flight(&progress, kept);
 
         let growth = if self.grows { BURST_GROWTH } else { 2.0 };
-        let by_use = START.max(growth * self.used * faded(now.saturating_sub(self.used_at), kept));
-        let by_cost = time.div_duration_f64(self.pace.max(capacity.pace()));
+        let by_use = START.max(growth * self.used_by(now, kept));
+        let by_cost = time / self.pace.max(capacity.pace().as_secs_f64());
+        #[expect(clippy::cast_possible_truncation, reason = "the cast rounds down, and saturates")]
         let size = (by_use.min(by_cost) as usize).saturating_add(WINDOW_MIN);
         // A few more commands would take a commit of their own, just before the window grows.
-        let awaits_growth = by_use < by_cost && self.flight.as_ref().is_some_and(|it| it.is_burst);
+        let is_ending = |it: &Flight| it.is_burst && it.start.completed < progress.completed;
+        let awaits_growth = by_use < by_cost && self.flight.as_ref().is_some_and(is_ending);
         let room = if awaits_growth { 0 } else { places(size).saturating_sub(backlog) };
         let granted = room.min(wanted);
 
@@ -100,18 +102,24 @@ impl Window {
         granted
     }
 
-    fn end_flight(&mut self, end: &Progress, kept: Duration) {
+    fn end_flight(&mut self, end: &Progress, kept: f64) {
         let completed = |flight: &Flight| end.completed.saturating_sub(flight.start.completed);
         let has_ended = |it: &mut Flight| end.backlog == 0 || completed(it) >= it.size;
         let Some(flight) = self.flight.take_if(has_ended) else { return };
         // Before its first call, a machine has completed only entries that say nothing about it.
         let size = if end.capacity.calls == 0 { 0 } else { completed(&flight).min(flight.size) };
         // The flight may have ended long ago, just after the previous grant.
-        let earlier = self.used * faded(self.granted_at.saturating_sub(self.used_at), kept);
+        let earlier = self.used_by(self.granted_at, kept);
         self.used = earlier.max(size as f64);
         self.used_at = self.granted_at;
         self.grows = flight.is_burst && self.is_full;
-        self.pace = end.capacity.pace_since(&flight.start.capacity);
+        let before = flight.start.capacity;
+        self.pace =
+            (end.capacity.busy - before.busy) / (end.capacity.calls - before.calls).max(1) as f64;
+    }
+
+    fn used_by(&self, now: Duration, kept: f64) -> f64 {
+        self.used * faded(now.saturating_sub(self.used_at).as_secs_f64(), kept)
     }
 }
 
