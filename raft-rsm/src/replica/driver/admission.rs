@@ -13,10 +13,10 @@
 //! |---|---|---|
 //! | `large.rs` | if it is large, while short ones overtake it | |
 //! | `batch.rs` | for a few milliseconds to share a write, or for the first version of a new database | |
-//! | `window.rs` | while the machine has enough work | |
+//! | `window.rs` | while the machine has enough work, unless it only opens a session | |
 //! | `gate.rs` | while the leader is not ready ([`gate::Hold`]) | if the leader cannot accept it, whatever the load |
-//! | `throttle.rs` | for its turn, once the window or a hold has stopped it | if it has waited too long |
-//! | `commands.rs` | | if the waiting commands take too much memory |
+//! | `throttle.rs` | for its turn, once the window or a hold has stopped it | if it has waited too long, which is sooner if a stalled leader hands over |
+//! | `commands.rs` | | if the waiting commands take too much memory, or a shutdown waits for them |
 //!
 //! `capacity.rs` measures the machine for the window. `operations.rs` keeps an operator's request behind the waiting
 //! commands, and `overload.rs` reports refusals that last. The library's own entries pass none of these steps.

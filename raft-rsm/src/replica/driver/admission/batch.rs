@@ -39,8 +39,8 @@ pub(super) struct Batch {
 
 impl Batch {
     /// Leaves out the large commands that are not due yet.
-    pub(super) fn len(&self) -> usize {
-        self.commands.len()
+    pub(super) fn wanted_room(&self) -> usize {
+        self.commands.iter().filter(|it| it.needs_room()).count()
     }
 
     pub(super) fn load(&self) -> Load {

@@ -7,6 +7,7 @@ use super::throttle::{Caller, Source, Ticket};
 use super::window::{Progress, WINDOW_MIN};
 use super::{Admission, DriverParts, memory_bytes};
 use crate::codec::payload::{Content, Draft, Payload};
+use crate::deduplication::SessionRequest;
 use crate::error::ProposeError;
 use crate::replica::driver::state::State;
 use crate::replica::intake::Load;
@@ -27,12 +28,22 @@ impl Proposal {
         self.draft.encoded().len()
     }
 
+    /// Opening a session gives the machine no work, and says nothing about the cost of commands.
+    pub(super) fn needs_room(&self) -> bool {
+        matches!(self.respond, Proposer::Command(_)) || !self.draft.opens_session()
+    }
+
     fn ticket(&self) -> Ticket {
         let Proposal { patience, arrived_at, .. } = *self;
         let connection = self.respond.connection().map(Source::Connection);
         let session = Payload::decode(self.draft.payload()).ok().and_then(|payload| {
-            let Content::InSession { request, .. } = payload.content else { return None };
-            Some(Source::Session(request.session))
+            // A session must not be closed ahead of its waiting commands.
+            let (Content::InSession { request: SessionRequest { session, .. }, .. }
+            | Content::Close(session)) = payload.content
+            else {
+                return None;
+            };
+            Some(Source::Session(session))
         });
         let source = match patience {
             // A greedy client may have many sessions.
@@ -65,12 +76,11 @@ impl Admission {
 
     pub(super) fn release_batch(&mut self, driver: &mut DriverParts<'_>) {
         let is_ready = Gate::hold(driver.duties, driver.state).is_none();
-        let wanted = if self.throttled_commands() > 0 { 0 } else { self.batch.len() };
+        let wanted = if self.throttled_commands() > 0 { 0 } else { self.batch.wanted_room() };
         let mut room = self.room_for_commands(wanted, driver);
         while let Some(mut proposal) = self.batch.pop(driver.state) {
             let shared_bytes = self.unused.prepare(&mut proposal.draft);
-            // Opening or closing a session gives the machine no work.
-            let is_free = is_ready && matches!(proposal.respond, Proposer::Session(_));
+            let is_free = is_ready && !proposal.needs_room();
             let is_appended = if is_free || room > 0 {
                 self.append(proposal, driver)
             } else {

@@ -86,9 +86,12 @@ impl Admission {
 
     pub(super) fn refuse_late_queries(&mut self, driver: &mut DriverParts<'_>) {
         for late in self.pressure().queries.take_late(driver.state, false) {
-            // Near its deadline, a query is left to time out like any other.
-            let left = late.deadline.saturating_sub(driver.state.now);
-            if left > driver.state.options.request_timeout / 2 {
+            // Near its deadline, a local query is left to time out like any other. A client must learn to slow down.
+            let near = match late.form {
+                Form::Value => driver.state.options.request_timeout / 2,
+                Form::Encoded(_) => Duration::ZERO,
+            };
+            if driver.state.after(near) < late.deadline {
                 self.refuse_query(late, driver);
             }
         }

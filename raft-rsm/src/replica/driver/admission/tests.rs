@@ -3,7 +3,8 @@ use std::sync::{Arc, Mutex};
 use raft_core::Node;
 
 use super::*;
-use crate::codec::payload::Draft;
+use crate::codec::payload::{Deduplicated, Draft};
+use crate::deduplication::{SessionId, SessionRequest};
 use crate::replica::driver::fixtures::*;
 use crate::replica::machine::Value;
 use crate::replica::metrics::{Call, Recorded};
@@ -118,6 +119,24 @@ fn new_sessions_neither_wait_nor_open_the_window() {
     assert_eq!(stand.propose(100, Local), 100);
     stand.state.applied = stand.state.node.last().index;
     assert_eq!(stand.pass(MS), 6);
+}
+
+#[test]
+fn session_is_not_closed_ahead_of_its_waiting_commands() {
+    let mut stand = Stand::new();
+    stand.propose(6, Local);
+    let request = SessionRequest { session: SessionId(1), sequence: 0, answered_below: 0 };
+    let command = || Draft::encoded_command(Deduplicated::InSession(request), 1, &[]);
+    let drafts = [command(), command(), Draft::close(request.session)];
+    for draft in drafts {
+        let respond = Proposer::Session(caller().0);
+        let proposal = Proposal { draft, respond, patience: Local, arrived_at: stand.state.now };
+        stand.admission.add_command(proposal, &stand.state);
+    }
+    assert_eq!(stand.pass(MS), 6);
+    let waiting = std::iter::from_fn(|| stand.admission.pressure().commands.release());
+    let last = waiting.last().unwrap();
+    assert_eq!(last.draft.payload(), Draft::close(request.session).payload());
 }
 
 #[test]

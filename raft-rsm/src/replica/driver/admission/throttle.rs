@@ -4,9 +4,11 @@
 //! out a light one.
 //!
 //! - A [`Patience::Client`] waits briefly, because a client repeats a refused request by itself.
-//! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds. But suppose
-//!   that one is late after the waits have exceeded half of the timeout for a whole timeout. The overload then lasts,
-//!   and a long queue only delays the successes. So they wait briefly, until their queue stays empty for that time.
+//! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds.
+//!
+//! Under a *lasting* overload, a long queue only delays the successes, so the other requests wait briefly too. With a
+//! timeout of 10 s, such an overload begins if a request is late after the waits have exceeded 5 s for 10 s on end. It
+//! ends once their queue has been empty for 1.25 s.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -88,7 +90,7 @@ pub(super) struct Throttle<T> {
     /// The queue that had the latest turn.
     served: usize,
     pub(super) load: Load,
-    /// When the first queue was last seen with a request, and when its waits were last short.
+    /// When the queue of the other callers was last seen with a request, and when its waits were last short.
     waited_at: Duration,
     short_at: Duration,
     is_lasting: bool,
@@ -132,13 +134,14 @@ impl<T> Throttle<T> {
     pub(super) fn take_late(&mut self, state: &State, is_hurried: bool) -> Vec<T> {
         let now = state.now;
         let timeout = state.options.request_timeout;
-        self.is_lasting &= now.saturating_sub(self.waited_at) < timeout / LASTING_PART;
+        let was_empty = now.saturating_sub(self.waited_at) >= timeout / LASTING_PART;
+        self.is_lasting &= !was_empty;
         let firsts = self.queues[0].lists.values().filter_map(VecDeque::front);
         let longest = firsts.map(|(it, _)| now.saturating_sub(it.arrived_at)).max();
         if longest.is_some() {
             self.waited_at = now;
         }
-        if longest <= Some(timeout / 2) {
+        if was_empty || longest <= Some(timeout / 2) {
             self.short_at = now;
         }
         let have_waits_lasted = now.saturating_sub(self.short_at) >= timeout;

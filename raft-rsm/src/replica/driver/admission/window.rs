@@ -9,8 +9,8 @@
 //!
 //! - Twice the largest recent flight that the machine has completed, or ten times while a burst fills the window.
 //!   This number fades with the wall time, so it is small after idleness or a stall.
-//! - The calls that fit into [`BACKLOG`] plus a commit and the subscriptions. Their cost is that in the latest flight,
-//!   or the mean of some seconds if that is higher. The mean includes the rare long calls that a flight misses.
+//! - The calls that fit into [`BACKLOG`] plus the time of a commit and of the subscriptions. Their cost is that in
+//!   the latest flight, or the mean of some seconds if that is higher. The mean includes rare long calls too.
 
 use std::time::Duration;
 
@@ -87,7 +87,8 @@ impl Window {
         let by_cost = time / self.pace.max(capacity.pace().as_secs_f64());
         #[expect(clippy::cast_possible_truncation, reason = "the cast rounds down, and saturates")]
         let size = (by_use.min(by_cost) as usize).saturating_add(WINDOW_MIN);
-        // A few more commands would take a commit of their own, just before the window grows.
+        // While the flight of a cheap burst ends, nothing enters. A few more commands would take a commit of their
+        // own, just before the window grows.
         let is_ending = |it: &Flight| it.is_burst && it.start.completed < progress.completed;
         let awaits_growth = by_use < by_cost && self.flight.as_ref().is_some_and(is_ending);
         let room = if awaits_growth { 0 } else { places(size).saturating_sub(backlog) };
