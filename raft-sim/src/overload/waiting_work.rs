@@ -2,7 +2,7 @@
 //!
 //! The waiting work of a call is that of all commands which were under way at some moment of the call. It includes
 //! upper bounds for the commits and the batches of these commands. So a library that keeps its machine busy has the
-//! other half of the time to spare.
+//! other half of the time to spare. Only a limit on memory may refuse such a call.
 
 use std::time::Duration;
 
@@ -49,7 +49,11 @@ impl Settings {
             };
             let work = self.work_of(requests.iter().filter(overlaps).filter_map(|it| it.cost));
             let time = self.time_of_caller(call.path, call.outcome);
-            if work <= time / 2 {
+            let is_under_way =
+                |it: &&Request| it.began_at <= call.began_at && Some(call.began_at) <= it.ended_at;
+            let exceeds_memory = call.outcome == Outcome::Refused
+                && requests.iter().filter(is_under_way).count() > self.accepted_max.max(1);
+            if work <= time / 2 && !exceeds_memory {
                 return Err(format!(
                     "needless failure: {} of {} calls fail; at most {work:.2?} of work waited with this one, whose \
                      caller has {time:?}: {call:?}",
