@@ -198,7 +198,7 @@ fn queue_is_short_only_while_the_overload_lasts() {
     assert_eq!(refused[..], [&[0; 9][..], &[1; 6], &[9, 1, 1]].concat());
     stand.apply(6, MS);
     stand.apply(1, MS);
-    stand.pass(2 * SECOND);
+    stand.pass(3 * SECOND);
     stand.propose(99, Local);
     stand.pass(9 * SECOND);
     assert_eq!(stand.refused(), 0, "the queue has been empty for a while");

@@ -8,7 +8,7 @@
 //!
 //! Under a *lasting* overload, a long queue only delays the successes, so the other requests wait briefly too. With a
 //! timeout of 10 s, such an overload begins if a request is late after the waits have exceeded 5 s for 10 s on end. It
-//! ends once their queue has been empty for 1.25 s.
+//! ends once their queue has been empty for 2.5 s.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -134,7 +134,8 @@ impl<T> Throttle<T> {
     pub(super) fn take_late(&mut self, state: &State, is_hurried: bool) -> Vec<T> {
         let now = state.now;
         let timeout = state.options.request_timeout;
-        let was_empty = now.saturating_sub(self.waited_at) >= timeout / LASTING_PART;
+        // Brief waits leave the queue empty between two slow commands, although the overload goes on.
+        let was_empty = now.saturating_sub(self.waited_at) >= timeout / LASTING_PART * 2;
         self.is_lasting &= !was_empty;
         let firsts = self.queues[0].lists.values().filter_map(VecDeque::front);
         let longest = firsts.map(|(it, _)| now.saturating_sub(it.arrived_at)).max();
