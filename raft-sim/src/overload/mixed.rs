@@ -110,10 +110,8 @@ impl Mixed {
         };
         with_subscriptions(load, self.subscriptions.map_or(0, |_| SUBSCRIPTIONS), story).await?;
         await_rest(load).await;
-        // The leadership may move to a preferred voter at any time, and a local command cannot follow it.
-        if self.path != Path::Local || term() == first_term {
-            self.settings.check(&load.requests(since))?;
-        }
+        // The leadership may move to a preferred voter at any time.
+        self.settings.check(&load.requests(since), term() != first_term)?;
         self.send_cheap_commands(load).await;
         Ok(())
     }

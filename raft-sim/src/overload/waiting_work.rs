@@ -41,9 +41,13 @@ impl Settings {
     }
 
     /// Checks `requests`, which must have ended, and must be all the commands of their time.
-    pub(super) fn check(&self, requests: &[Request]) -> Result<(), String> {
+    pub(super) fn check(
+        &self,
+        requests: &[Request],
+        has_leader_changed: bool,
+    ) -> Result<(), String> {
         let failed = Vec::from_iter(requests.iter().filter(|it| it.outcome != Outcome::Answered));
-        for call in &failed {
+        for call in failed.iter().filter(|it| !(has_leader_changed && needs_same_leader(it))) {
             let overlaps = |other: &&Request| {
                 Some(other.began_at) <= call.ended_at && call.began_at <= end_of_work(other)
             };
@@ -92,6 +96,12 @@ impl Settings {
     }
 }
 
+/// A local command cannot follow the leadership. A node that has forwarded a command waits for only one election timeout
+/// for the answer of a former leader, whose machine may be busy for longer.
+fn needs_same_leader(call: &Request) -> bool {
+    call.path == Path::Local || (call.path, call.outcome) == (Path::Forwarded, Outcome::InDoubt)
+}
+
 /// Returns the latest time at which a command may keep the machine busy.
 fn end_of_work(command: &Request) -> Duration {
     let ended_at = command.ended_at.unwrap_or(Duration::MAX);
@@ -124,7 +134,7 @@ mod tests {
             batch_max: 100,
             batch_time: MS,
         };
-        settings.check(&[request(other, Outcome::Answered), request(MS, outcome)]).is_ok()
+        settings.check(&[request(other, Outcome::Answered), request(MS, outcome)], false).is_ok()
     }
 
     #[test]
