@@ -134,6 +134,15 @@ pub fn all(budgets: Budgets, operation_max: Duration) -> Vec<Box<dyn Checker>> {
 }
 
 pub(crate) fn all_with(budgets: BudgetsChecker, operation_max: Duration) -> Vec<Box<dyn Checker>> {
+    let mut all = of_safety();
+    all.push(Box::new(budgets));
+    all.push(Box::new(Liveness::new(operation_max)));
+    all.push(Box::new(ReadRounds::default()));
+    all
+}
+
+/// Returns the checkers that hold under any load.
+pub(crate) fn of_safety() -> Vec<Box<dyn Checker>> {
     vec![
         Box::new(ElectionSafety::default()),
         Box::new(LeaderAppendOnly::default()),
@@ -142,9 +151,6 @@ pub(crate) fn all_with(budgets: BudgetsChecker, operation_max: Duration) -> Vec<
         Box::new(StateMachineSafety::default()),
         Box::new(Durability::default()),
         Box::new(ExactlyOnce::default()),
-        Box::new(budgets),
-        Box::new(Liveness::new(operation_max)),
-        Box::new(ReadRounds::default()),
     ]
 }
 

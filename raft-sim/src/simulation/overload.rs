@@ -13,10 +13,7 @@ use raft_rsm::{ClientOptions, Options, ProposeError, Status};
 
 use super::rollout::{FAULTS_LAST, some_faults};
 use super::{Failure, OVERTIME_MAX, RECOVERED_WITHIN, Run};
-use crate::checkers::{
-    Checker, Durability, ElectionSafety, ExactlyOnce, LEADER_WITHIN, LeaderAppendOnly,
-    LeaderCompleteness, LogMatching, StateMachineSafety,
-};
+use crate::checkers::{self, LEADER_WITHIN};
 use crate::cluster::{Cluster, Deduplication, NodeSetup, Replica};
 use crate::event::Event;
 use crate::executor::Executor;
@@ -77,7 +74,7 @@ fn run(
     let trace =
         trace.map(|trace| -> TraceTo { Arc::new(move |line| trace(&format!("overload: {line}"))) });
     let program: Factory<Tally> = Arc::new(Tally::default);
-    let run = Run::new(&plan, checkers(), Arc::new(program), trace, None);
+    let run = Run::new(&plan, checkers::of_safety(), Arc::new(program), trace, None);
     plant(&run.executor);
     let cluster = run.cluster.clone();
     cluster.draw_databases();
@@ -116,18 +113,6 @@ fn run(
     };
     run.drive(story.boxed(), OVERTIME_MAX, &|| "a request does not end".to_owned());
     run.end(&plan, None, BTreeMap::new())
-}
-
-fn checkers() -> Vec<Box<dyn Checker>> {
-    vec![
-        Box::new(ElectionSafety::default()),
-        Box::new(LeaderAppendOnly::default()),
-        Box::new(LogMatching::default()),
-        Box::new(LeaderCompleteness),
-        Box::new(StateMachineSafety::default()),
-        Box::new(Durability::default()),
-        Box::new(ExactlyOnce::default()),
-    ]
 }
 
 /// The nodes of a plan differ in none of these settings.
