@@ -27,12 +27,17 @@ const HTTP: [&str; 2] = ["--http", "127.0.0.1:0"];
 
 /// Starts nodes that serve HTTP on free ports. A request fails during an election, so several nodes get a
 /// long election timeout.
+///
+/// Returns when the first version is in force. Until then, a write with a condition or an idempotency key can
+/// get `503`, and the client of the tests repeats no request.
 fn cluster(count: usize, options: &[&str]) -> Cluster {
     let options = [&HTTP, options].concat();
-    match count {
+    let mut cluster = match count {
         1 => start_cluster(1, &options),
         _ => led_by_first(count, LATE_ELECTION, &options),
-    }
+    };
+    cluster.node(1).logs(&["a version of the state machine is in force"]);
+    cluster
 }
 
 /// Starts a cluster of one node. Returns it with its HTTP address, once the node leads.

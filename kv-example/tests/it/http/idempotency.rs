@@ -29,7 +29,6 @@ fn repeated_write_with_idempotency_key_is_made_once() {
 #[test]
 fn repeated_write_never_gets_etag_of_another_client() {
     let cluster = cluster(1, &[]);
-    wait_until("version 2 is in force", || cluster.status()[0]["version"] == 2);
     let node = leader(&cluster);
     let take = |name| {
         let response = ask(node, "PUT", "/v1/kv/lock", &[(NAME, name)], b"taken");
