@@ -460,7 +460,7 @@ pub enum StopReason {
     /// same commands. Either the state machine is not deterministic ([`crate::StateMachine`]), or this node
     /// runs another program, or its memory or disk is damaged. The other replicas continue.
     ///
-    /// If the node's program has changed, start the previous program, which applies the log again. This does not
+    /// During a rollout, start the previous program on each node that has the new one. This does not
     /// help if a snapshot or a database already contains the wrong state. The node must then join again with an
     /// empty disk. A restarted node stays out until its state agrees with that of the majority.
     #[error("{}", diverged(*index, *agreed, *own, *majority))]
@@ -518,10 +518,10 @@ fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) 
     };
     format!(
         "this replica has diverged from the majority {place} (its checksum is {own:08x}, that of the majority is \
-         {majority:08x}): its state machine is not deterministic, its program differs, or its memory or disk is \
-         damaged; it stays out until its state agrees again; if its program has changed, and the \
-         new one has written no snapshot or database, start the previous program; otherwise move its data directory \
-         away and keep it, because it may have the only right state; then let the node join again with an empty disk; on a \
-         host, keep the directory, and `place` only this group elsewhere"
+         {majority:08x}), and stays out until its state agrees again; if a rollout is under way, start the previous \
+         program on each node that has the new one; if that does not help, a snapshot or a database has the wrong \
+         state, the state machine is not deterministic, or the memory or the disk is damaged: move this node's data \
+         directory away and keep it, because it may have the only right state, and let the node join again with an \
+         empty disk; on a host, keep the directory, and `place` only this group elsewhere"
     )
 }

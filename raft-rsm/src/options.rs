@@ -141,9 +141,9 @@ pub struct Options {
     /// and responses. Default: 1024. A replica that differs from the majority stops: see
     /// [`crate::StopReason::Diverged`].
     ///
-    /// With 0, the node computes and compares no checksum, not even with an earlier run of its own.
-    /// After the check is turned on, a replica
-    /// takes part from the next log index that is a multiple of 65,536.
+    /// With 0, the node computes and compares no checksum, not even with an earlier run of its own. Choose 0 if a
+    /// response contains the node's own time. After the check is turned on again, a replica takes part from the next
+    /// log index that is a multiple of 65,536.
     ///
     /// The check stays on during an upgrade. Responses are compared as encoded in the version in force
     /// ([`crate::StateMachine::version`]), which is the same in old and new programs.
@@ -155,8 +155,8 @@ pub struct Options {
     /// the log again. The refusal prints the value for this option, and that value serves all nodes. It works for one
     /// start of each node, within a day, so a forgotten value does not accept the next change.
     ///
-    /// That start checks nothing, even if the node was outvoted. Until all voters agree again, the node then takes
-    /// no part in the comparison that stops a diverged node.
+    /// That start checks nothing, even if the node was outvoted. The node then compares no responses with other nodes
+    /// until the value has expired. Afterwards it cannot be outvoted until all voters have agreed once.
     ///
     /// Hosts, and storages without a data directory, have no such checks, and refuse this option.
     pub accept_change: Option<u64>,

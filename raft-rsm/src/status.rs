@@ -146,18 +146,26 @@ pub struct Status {
     /// Only `raft-sqlite` has such trials. Releases up to 0.1.3 send `None`.
     #[serde(default, with = "crate::Since::<6>")]
     pub migration_trial: Option<Box<MigrationTrial>>,
-    /// The members that a majority has outvoted ([`crate::StopReason::Diverged`]), and that have not agreed with it
-    /// since, sorted by id. A node that lists itself answers no query. Releases up to 0.1.4 send an empty list.
+    /// The members that a majority has outvoted, and that have not agreed with it since, sorted by id. The majority
+    /// lists a voter as soon as its responses differ, which is before it stops ([`crate::StopReason::Diverged`]).
+    /// A node that lists itself answers no query. Releases up to 0.1.4 send an empty list.
     #[serde(default, with = "crate::Since::<7>")]
     pub outvoted: Vec<NodeId>,
     /// Set if the node has given other responses after its start than in their first run, at or before this index.
-    /// The node keeps running, because other voters had not confirmed the first run. Releases up to 0.1.4 send `None`.
+    /// The node keeps running, because not all voters had confirmed the first run. If that run had differed too, as
+    /// before a rollback, the field is cleared once all voters agree. Releases up to 0.1.4 send `None`.
     #[serde(default, with = "crate::Since::<7>")]
     pub replay_differs_at: Option<LogIndex>,
     /// Set once the node has refused requests for five seconds because its state machine cannot keep up, until five
     /// seconds after the last refusal. Releases up to 0.1.4 send `None`.
     #[serde(default, with = "crate::Since::<7>")]
     pub overload: Option<Box<Overload>>,
+    /// The latest index at which the node has compared its responses with those of all other voters, with any result.
+    /// So [`Status::outvoted`] covers the entries up to it. The index follows `applied` within about a second.
+    /// `None` if the node makes no such comparison, as on a host, or on the day of an
+    /// [accepted change](crate::Options::accept_change). Releases up to 0.1.5 send `None`.
+    #[serde(default, with = "crate::Since::<8>")]
+    pub responses_compared: Option<LogIndex>,
 }
 
 /// The measured capacity of an overloaded node: see [`Status::overload`].

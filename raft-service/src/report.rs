@@ -76,6 +76,7 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         })),
         "outvoted": Value::from_iter(status.outvoted.iter().map(|id| id.0)),
         "replay_differs_at": status.replay_differs_at.map(|index| index.0),
+        "responses_compared": status.responses_compared.map(|index| index.0),
         "overload": status.overload.as_deref().map(overload_json),
         "refused": Value::from_iter(refused(status)),
         "version": status.version,

@@ -169,7 +169,7 @@ impl Service {
         make: impl FnOnce(A, &NodeArgs) -> Result<Node<M>, Failure> + 'static,
         tools: impl FnOnce() -> Option<DatabaseTools> + 'static,
     ) -> Service {
-        let command = A::augment_args(NodeArgs::augment_args(Command::new("node")))
+        let command = crate::node::args::node_command::<A>()
             .about("Run one node of a cluster until a signal stops it")
             .long_about(None);
         let start = |matches: &ArgMatches, program: &Command| {

@@ -174,7 +174,8 @@ impl Node<'_, '_> {
             let text = format!(
                 "has given other responses in its replay than in their first run, at or before index {index}"
             );
-            let remedy = "if its program has changed, start the previous one before the next snapshot; see docs/upgrade-checks.md";
+            let remedy = "start the previous program before the next snapshot; if this program is the right one, restart \
+                          the node; see docs/upgrade-checks.md";
             self.say(Kind::ReplayDiffers, &text, remedy);
         }
         if let Some(refusal) = &status.snapshot_refusal {
@@ -227,9 +228,12 @@ impl Node<'_, '_> {
     fn reports_of_others(&mut self) {
         let id = self.id;
         if let Some(reporter) = self.judge.outvoted_reporter(id) {
-            let remedy = "if its program has changed, halt the rollout, and start the previous program; if that does \
-                          not help, move its data directory away, and let it join with an empty disk";
-            self.add(Kind::Outvoted, reporter, &format!("node {id} {}", Trouble::Outvoted), remedy);
+            let remedy = "halt any rollout, and start the previous program on each node that has the new one; if that \
+                          does not help, move its data directory away, and let it join with an empty disk; for a \
+                          deliberate change, see docs/upgrade-checks.md";
+            let problem =
+                format!("node {id} was outvoted: its responses differ from those of the majority");
+            self.add(Kind::Outvoted, reporter, &problem, remedy);
         }
         for status in self.judge.statuses() {
             let reporter = status.id;

@@ -67,7 +67,7 @@ pub(crate) struct RequestVersions {
 /// The latest version of the [`crate::Status`] format. A client sends it with each status request, so that
 /// the answer includes the newer fields, which are marked with `Since`. The node answers in the latest
 /// version that both sides know. This number is unrelated to the version of the state machine.
-pub(crate) const STATUS_WITH_VERSIONS: u32 = 7;
+pub(crate) const STATUS_WITH_VERSIONS: u32 = 8;
 
 /// A copy notice: the incarnation and the address of a node that starts on a copied data directory. That node
 /// sends the notice to the original node, as the body of a status request. Earlier releases ignore the body.

@@ -262,6 +262,7 @@ fn status() -> Status {
         migration_trial: None,
         outvoted: Vec::new(),
         replay_differs_at: None,
+        responses_compared: None,
         overload: None,
         impaired: Vec::new(),
         waits_for: None,

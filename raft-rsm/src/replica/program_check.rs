@@ -11,7 +11,7 @@
 //! Invariant: a refusal changes no stored data, so the previous program can start again. A false refusal is an
 //! outage, so a record is dropped if it may describe other entries than those in the log.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft_core::{LogIndex, Restored};
 
@@ -48,11 +48,21 @@ impl Acceptance {
         unused.filter(|given| given.abs_diff(self.next_value(used)) <= VALID_HOURS)
     }
 
+    /// Returns for how long other nodes can still use the value of `accepted`, so that its rollout may be under way.
+    fn time_left(self, accepted: Option<Accepted>) -> Duration {
+        let value = accepted.filter(|it| it.agreed_at.is_none()).map(|it| it.value);
+        let end = value.map_or(0, |value| value.saturating_add(VALID_HOURS + 1));
+        // The limit matters only if the clock was set back.
+        let hours = end.saturating_sub(self.hours_since_1970).min(2 * VALID_HOURS + 1);
+        Duration::from_secs(hours * 3600)
+    }
+
     /// Returns the advice that ends each refusal.
     pub(crate) fn remedy(self, used: Option<Accepted>) -> String {
         format!(
-            "start the previous program, and see docs/upgrades.md; if the change is deliberate, and leaves the \
-             meaning of the stored data as it is, start all nodes with {VARIABLE}={} (`Options::accept_change`)",
+            "start the previous program on each node that has the new one, and see docs/upgrades.md; if the change \
+             is deliberate, and leaves the meaning of the stored data as it is, start all nodes with the new program \
+             and {VARIABLE}={} (`Options::accept_change`)",
             self.next_value(used)
         )
     }
@@ -66,6 +76,8 @@ pub(crate) struct ProgramCheck {
     pub(crate) was_found: bool,
     /// Whether the operator has accepted a change for this start.
     pub(crate) is_accepted: bool,
+    /// For this time after the start, an accepted change keeps the node out of all comparisons.
+    pub(crate) accepted_for: Duration,
     /// The commands of this program.
     pub(crate) commands: CommandShapes,
     /// A change of the commands that may explain a later error of decoding.
@@ -86,10 +98,11 @@ impl ProgramCheck {
         drop_outdated(&mut baseline, log);
         let value = acceptance.valid_value(baseline.accepted);
         if let Some(value) = value {
-            tracing::warn!(value, "accepting a change of the program without a check");
-            let is_new_node = log.terms.last().index <= LogIndex(1) && log.snapshot.is_none();
-            let accepted =
-                Some(Accepted { value, agreed_at: is_new_node.then_some(LogIndex::ZERO) });
+            tracing::warn!(
+                value,
+                "accepting a change of the program without a check; the node compares no responses for about a day"
+            );
+            let accepted = Some(Accepted { value, agreed_at: None });
             baseline = Baseline { accepted, ..Baseline::default() };
         }
         baseline.incarnation = Some(log.incarnation);
@@ -108,6 +121,7 @@ impl ProgramCheck {
             );
         }
         Ok(ProgramCheck {
+            accepted_for: acceptance.time_left(baseline.accepted),
             baseline,
             was_found,
             is_accepted: value.is_some(),

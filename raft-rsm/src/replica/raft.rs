@@ -527,6 +527,7 @@ pub(crate) fn first_status(
         migration_trial: None,
         outvoted: Vec::new(),
         replay_differs_at: None,
+        responses_compared: None,
         overload: None,
         impaired: Vec::new(),
     }

@@ -63,7 +63,8 @@ pub(crate) struct Accepted {
 pub(crate) struct Recorded {
     pub(crate) id: EntryId,
     pub(crate) checksum: u32,
-    /// Whether a majority of the voters, and not only this node, had the same checksum.
+    /// Whether all voters had the same checksum, and this node was not the only one. Release 0.1.5 sets this for a
+    /// majority.
     pub(crate) is_confirmed: bool,
 }
 

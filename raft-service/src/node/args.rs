@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::{Arg, Args, Command, ValueEnum};
 use raft_rsm::raft_core::Lease;
 use raft_rsm::transport::Tls;
 use raft_rsm::{Begin, Cluster, NodeId, Options};
@@ -132,6 +132,11 @@ pub struct NodeArgs {
     /// effect
     #[arg(long, value_name = "N")]
     accept_change: Option<u64>,
+    /// Compare a checksum of the responses with the other nodes after each N entries, and stop this
+    /// node if it differs from the majority. 0 switches off all checks of the responses, which a
+    /// program needs if they depend on a clock. Use the same value on all nodes [default: 1024]
+    #[arg(id = CHECK_ENTRIES, long = CHECK_ENTRIES, value_name = "N")]
+    divergence_check_entries: Option<u64>,
     /// Let the leader answer reads with `--consistency lease` without asking other nodes. This
     /// relies on clocks that drift by at most N parts per million. Use the same value on all nodes,
     /// and do not use such reads while some nodes run without this option [default: no leases]
@@ -173,6 +178,21 @@ pub struct NodeArgs {
     /// Print the line `ready: ...` as a JSON object, and log as JSON unless --log-format is given
     #[arg(long)]
     json: bool,
+}
+
+/// The name of a flag, and also its id, so that a program's own field `divergence_check_entries` has another id.
+const CHECK_ENTRIES: &str = "divergence-check-entries";
+
+/// Returns the command `node`, with the program's own options `A`.
+pub(crate) fn node_command<A: Args>() -> Command {
+    let mut command = NodeArgs::augment_args(Command::new("node"));
+    // Releases up to 0.1.5 lack this flag, so a program may have added it, and that one must keep working.
+    let own = A::augment_args(command.clone());
+    if own.get_arguments().filter(|arg| arg.get_long() == Some(CHECK_ENTRIES)).count() > 1 {
+        let replaced = |arg: Arg| arg.long("replaced-divergence-check-entries").hide(true);
+        command = command.mut_arg(CHECK_ENTRIES, replaced);
+    }
+    A::augment_args(command)
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, ValueEnum)]
@@ -303,6 +323,9 @@ impl NodeArgs {
         options.snapshot_log_ratio = self.snapshot_log_ratio.unwrap_or(options.snapshot_log_ratio);
         options.version_max = self.version_max.unwrap_or(options.version_max);
         options.accept_change = self.accept_change.or(options.accept_change);
+        if let Some(entries) = self.divergence_check_entries {
+            options.divergence_check_entries = entries;
+        }
         options.priority = self.priority.unwrap_or(options.priority);
     }
 }
@@ -344,7 +367,7 @@ fn connections(text: &str) -> Result<usize, String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::{Command, FromArgMatches};
+    use clap::FromArgMatches;
 
     use super::*;
 
@@ -360,6 +383,22 @@ mod tests {
         let Options { core, name_age_max, priority, .. } = settings("--id 1", |_| {}).options;
         let times = [core.election_timeout, core.heartbeat_interval, name_age_max];
         assert_eq!((times.map(|time| time.as_millis()), priority), ([500, 100, 600_000], 0));
+    }
+
+    #[test]
+    fn programs_own_flag_for_the_check_keeps_working() {
+        #[derive(Args)]
+        struct Own {
+            #[arg(long)]
+            divergence_check_entries: u32,
+        }
+
+        let flag = "--id 1 --divergence-check-entries 7";
+        assert_eq!(settings(flag, |_| {}).options.divergence_check_entries, 7);
+        let line = format!("node --cluster 1=a:1 --data d {flag}");
+        let matches = node_command::<Own>().get_matches_from(line.split(' '));
+        assert_eq!(Own::from_arg_matches(&matches).unwrap().divergence_check_entries, 7);
+        assert_eq!(NodeArgs::from_arg_matches(&matches).unwrap().divergence_check_entries, None);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raft_dashboard::findings::{Finding, Kind, Severity};
-use raft_rsm::raft_core::NodeId;
+use raft_rsm::raft_core::{Member, NodeId};
 use raft_rsm::{ClientError, ClusterId, Role, Status, Symptom, TableStatus};
 use serde_json::{Value, json};
 
@@ -18,6 +18,10 @@ use crate::report::{add_findings, refused, role, status_json};
 
 /// How long `--check` gives the voters to apply the entries that were committed at its first look.
 const APPLY_WAIT: Duration = Duration::from_secs(2);
+
+/// How long `--check` waits until the voters have compared their responses to these entries. They normally need up
+/// to a second.
+const COMPARE_WAIT: Duration = Duration::from_secs(5);
 
 /// The pause between two looks of `--check`.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -38,7 +42,8 @@ means only that a node has given its status. The exit code is 2 if none has.
 
 With --check, exit code 0 means that it is safe to stop one node: there is one leader, no joint configuration is in \
 force, and each voter is in contact with the leader, can serve, is not outvoted, and has applied all that was committed when the check began. \
-Otherwise the exit code is 1. One or two voters pass under the same conditions, although such a cluster takes no commands \
+Otherwise the exit code is 1. A voter is outvoted if its responses differ from those of a majority, so the check first waits \
+until the voters have compared them. One or two voters pass under the same conditions, although such a cluster takes no commands \
 while a voter is stopped.")]
 pub(super) struct StatusArgs {
     #[command(flatten)]
@@ -72,6 +77,12 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let verdict = verdict(&survey)?;
+    if awaits_comparison(&survey) {
+        crate::stdio::tell(
+            "warning: the voters have not compared their latest responses, so this check cannot tell whether they \
+             agree; during a rollout, repeat it",
+        );
+    }
     if json {
         crate::stdio::tell(&format!("note: {verdict}"));
         return Ok(());
@@ -85,13 +96,13 @@ async fn look(nodes: &SurveyArgs) -> Result<Survey, Failure> {
     Ok(survey)
 }
 
-/// Looks again until each voter has applied what was committed at the first look. Under load, one look cannot
-/// tell a healthy follower from one that is far behind. And a node that has just restarted, or that runs an
-/// earlier release, may not report that it lags.
+/// Looks again until each voter has applied what was committed at the first look, and has compared its responses to
+/// these entries. Under load, one look cannot tell a healthy follower from one that is far behind. And a node that
+/// has just restarted, or that runs an earlier release, may not report that it lags.
 async fn look_until_applied(nodes: &SurveyArgs, mut survey: Survey) -> Result<Survey, Failure> {
     let earlier = survey.statuses.values().flatten().max_by_key(|it| it.commit).cloned();
-    let ends_at = Instant::now() + APPLY_WAIT;
-    while earlier.is_some() && needs_another_look(&survey) && Instant::now() < ends_at {
+    let begun = Instant::now();
+    while earlier.is_some() && needs_another_look(&survey, begun.elapsed()) {
         tokio::time::sleep(LOOK_AGAIN).await;
         survey = look(nodes).await?;
         survey.earlier.clone_from(&earlier);
@@ -99,12 +110,26 @@ async fn look_until_applied(nodes: &SurveyArgs, mut survey: Survey) -> Result<Su
     Ok(survey)
 }
 
-fn needs_another_look(survey: &Survey) -> bool {
+fn needs_another_look(survey: &Survey, waited: Duration) -> bool {
     let obstacles = obstacles(survey);
     match obstacles.is_empty() {
-        true => survey.earlier.is_none(),
-        false => obstacles.iter().all(|it| it.kind == Kind::Behind),
+        true => survey.earlier.is_none() || (awaits_comparison(survey) && waited < COMPARE_WAIT),
+        false => obstacles.iter().all(|it| it.kind == Kind::Behind) && waited < APPLY_WAIT,
     }
+}
+
+/// Returns whether all voters compare their responses, but some voter has not reached the entries of the first look.
+/// Until then, a voter with other responses would not be listed as outvoted.
+pub(super) fn awaits_comparison(survey: &Survey) -> bool {
+    let (Some(earlier), Some(freshest)) = (&survey.earlier, freshest(&survey.statuses)) else {
+        return false;
+    };
+    let compared =
+        |voter: &Member| survey.statuses.get(&voter.id)?.as_ref().ok()?.responses_compared;
+    let voters = freshest.configuration.voters();
+    // `None` is the lowest value.
+    let lowest = voters.iter().map(compared).min().flatten();
+    voters.len() > 1 && lowest.is_some_and(|index| index < earlier.commit)
 }
 
 /// Returns the findings because of which no node should be stopped.

@@ -47,7 +47,7 @@ impl Supervisor {
         // Node 3 must not lead, because a stricter leader gives wrong responses until it is outvoted.
         let timeout_ms = if id == 3 { 3000 } else { 500 };
         let mut command = self.site.node_command(id, &format!(
-            "--auto --check-entries 16 --heartbeat-ms 100 --election-timeout-ms {timeout_ms} --priority {}{options}",
+            "--auto --divergence-check-entries 16 --heartbeat-ms 100 --election-timeout-ms {timeout_ms} --priority {}{options}",
             u8::from(id != 3),
         ));
         command.envs(is_strict.then_some((STRICT, "1")));
@@ -156,7 +156,6 @@ fn outvoted_node_stays_out_until_the_previous_program() {
             assert_ne!(code, 0);
             code == 1 && stderr.contains("node 3 was outvoted")
         });
-        cluster.roll_out_in_vain(&[2, 1]);
     });
 }
 

@@ -93,7 +93,9 @@ impl<M: StateMachine + Default> Service<M> {
         for id in service.cluster.ids() {
             service.cluster.wait_until("ready", || service.at(id).get("/readyz").status == 200);
             // A command with an idempotency key gets `503` while the leader puts the first version in force.
-            service.cluster.wait_until("a version", || service.cluster.node(id).status().version > 0);
+            service
+                .cluster
+                .wait_until("a version", || service.cluster.node(id).status().version > 0);
         }
         service
     }

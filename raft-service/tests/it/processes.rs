@@ -70,9 +70,6 @@ struct OwnArgs {
     /// The leader writes its fencing number into this file, and panics if it cannot
     #[arg(long)]
     fence: Option<PathBuf>,
-    /// The nodes compare their checksums after this many entries
-    #[arg(long, default_value_t = 1024)]
-    check_entries: u64,
 }
 
 #[derive(clap::Subcommand)]
@@ -83,10 +80,8 @@ enum OwnCommand {
 #[test]
 #[ignore = "other tests run it as a process"]
 fn service_main() {
-    let service = Service::with_args(|OwnArgs { fence, check_entries }, _| {
-        let node =
-            Node::new(Counter(0)).options(move |it| it.divergence_check_entries = check_entries);
-        Ok(node.while_leading(move |_, leadership| {
+    let service = Service::with_args(|OwnArgs { fence }, _| {
+        Ok(Node::new(Counter(0)).while_leading(move |_, leadership| {
             let number = leadership.fencing_number().to_string();
             fence.iter().for_each(|file| fs::write(file, &number).unwrap());
             async {}

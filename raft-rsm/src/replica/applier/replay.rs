@@ -16,6 +16,13 @@ use crate::replica::program_check::ProgramCheck;
 use crate::storage::baseline::Recorded;
 use crate::versions;
 
+/// The node cannot tell these cases from a wrong program.
+const OTHER_CAUSES: &str = "if you are going back after a finished rollout, start the later program again, take a \
+                            snapshot on all nodes, and go back then; if the program is unchanged, its responses \
+                            depend on a clock or on the order of a hash table, so start all nodes with \
+                            `--divergence-check-entries 0` (`Options::divergence_check_entries`) until you have \
+                            corrected that";
+
 pub(super) struct Replay {
     /// The checksums of the first run that the applier has not reached yet.
     expected: VecDeque<Recorded>,
@@ -41,18 +48,21 @@ impl Replay {
         }
         let first = self.first_unchecked.unwrap_or(last);
         let difference = format!(
-            "this program gives other responses to entries {first} to {last} than their first run did, so it may \
-             change acknowledged data; a new rule in `apply` must depend on `Context::version`"
+            "this program gives other responses to entries {first} to {last} than their first run did"
         );
         if expected.is_confirmed {
-            return Err(StopReason::Unreadable {
-                problem: format!("{difference}; {}", self.remedy),
-            });
+            let problem = format!(
+                "{difference}, so it may change acknowledged data; a new rule in `apply` must depend on \
+                 `Context::version`, so {}; {OTHER_CAUSES}",
+                self.remedy
+            );
+            return Err(StopReason::Unreadable { problem });
         }
         if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
-                "{difference}; this is only a warning, because other voters have not confirmed the first run; if \
-                 the program has changed, start the previous one before the next snapshot"
+                "{difference}; that is expected if you have just gone back to this program; otherwise it may \
+                 change acknowledged data, so start the previous program before the next snapshot; this is only a \
+                 warning, because not all voters had agreed on the first run"
             );
         }
         Ok(())

@@ -51,6 +51,15 @@ pub(crate) fn leader_with_followers() -> (State, Vec<Node>) {
     (state, others)
 }
 
+/// Lets node 2 win an election, in which the node of `state` need not vote.
+pub(crate) fn follow_node_2(state: &mut State) {
+    let mut others = [node(2), node(3)];
+    others[0].step(Input::Tick(Duration::ZERO));
+    others[0].step(Input::Tick(others[0].next_tick()));
+    exchange(state, &mut others);
+    assert_eq!(state.node.leader(), Some(NodeId(2)));
+}
+
 /// The duties of a machine with version 1. `listed` holds the nodes of the connector, if there is one.
 pub(crate) fn duties(state: &mut State, listed: Option<Vec<NodeId>>) -> Duties {
     let machine =
@@ -98,6 +107,7 @@ pub(crate) fn program_check(baseline: Baseline) -> Box<ProgramCheck> {
         baseline,
         was_found: true,
         is_accepted: false,
+        accepted_for: Duration::ZERO,
         commands: CommandShapes::default(),
         command_change: None,
         remedy: String::new(),

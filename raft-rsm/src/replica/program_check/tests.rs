@@ -19,6 +19,15 @@ fn next_value_is_valid_with_a_wrong_or_missing_clock() {
     assert!(valid(1, 0, None) && valid(901, 500, Some(900)));
 }
 
+#[test]
+fn comparisons_pause_as_long_as_the_value_is_valid() {
+    let accepted = Some(Accepted { value: 500, agreed_at: None });
+    for hours_since_1970 in [500, 524, 525] {
+        let left = Acceptance { given: None, hours_since_1970 }.time_left(accepted);
+        assert_eq!(!left.is_zero(), valid(500, hours_since_1970, None));
+    }
+}
+
 fn id(term: u64, index: u64) -> EntryId {
     EntryId::new(Term(term), LogIndex(index))
 }

@@ -7,8 +7,10 @@ use test_cluster::Kind;
 use test_support::eventually;
 
 use super::ledger::LARGE;
-use super::ledger::Program::{First, Stricter};
-use super::steps::{ALL, OFTEN, Site, Steps, ledgers, ledgers_with_databases, options};
+use super::ledger::Program::{self, First, Reworded, Stricter};
+use super::steps::{
+    ALL, OFTEN, Site, Steps, ledgers, ledgers_with_databases, options, todays_value,
+};
 
 fn with_outvoted_node(kind: Kind) -> Site {
     after_a_stricter_node_3(ledgers(kind, &ALL, First, OFTEN))
@@ -38,7 +40,14 @@ fn outvote_node_3(site: &Site) {
 fn all_agree(site: &Site) {
     site.all_show(LARGE + 2);
     let ids = Vec::from_iter(site.nodes.keys().copied());
-    site.wait_for(&ids, |status| status.outvoted.is_empty() && status.diverged.is_none());
+    let takes_part =
+        |id| site.nodes.get(id).is_some_and(|it| it.status().responses_compared.is_some());
+    let compares = ALL.iter().all(takes_part);
+    site.wait_for(&ids, |status| {
+        let has_compared = status.responses_compared.is_none_or(|index| index >= status.commit);
+        let warns = status.diverged.is_some() || status.replay_differs_at.is_some();
+        (has_compared || !compares) && status.outvoted.is_empty() && !warns
+    });
 }
 
 /// The cluster gets no command after the verdict.
@@ -134,27 +143,61 @@ fn node_with_a_database_returns_with_an_empty_disk() {
 }
 
 #[test]
-fn rollout_is_refused_at_the_node_after_an_outvoted_one() {
-    let mut site = with_outvoted_node(Kind::Files);
-    site.wait_for_protection(&[2], Stricter);
-    site.run(&[2], Stricter);
-    assert_eq!(site.stale_sum(2), None);
-    site.run(&[2, 3], First);
+fn previous_program_returns_after_a_wrong_majority() {
+    for restarts_old_node in [false, true] {
+        let mut site = ledgers(Kind::Files, &ALL, First, OFTEN);
+        site.run(&[1, 2], Stricter);
+        site.add(0);
+        if restarts_old_node {
+            site.run(&[3], First);
+        }
+        site.add(1);
+        site.all_show(2);
+        outvote_node_3(&site);
+        site.wait_for(&[1, 2], |status| status.outvoted == [NodeId(3)]);
+        site.run(&[1, 2], First);
+        site.add(0);
+        site.run(&[3], First);
+        all_agree(&site);
+    }
+}
+
+/// The log stays far below the comparison that stops a node.
+fn with_differing_node_3(program: Program) -> Site {
+    let mut site = ledgers(Kind::Files, &ALL, First, 1024);
+    site.run(&[3], program);
+    site.add(1);
+    site.add(LARGE);
+    site.wait_for(&[1, 2], |status| status.outvoted == [NodeId(3)]);
+    site.wait_for(&[3], |status| status.running && status.diverged.is_some());
+    site
+}
+
+#[test]
+fn voter_is_listed_in_a_quiet_log_until_it_is_taken_back() {
+    let mut site = with_differing_node_3(Stricter);
+    site.run(&[3], First);
     all_agree(&site);
 }
 
 #[test]
-fn previous_program_returns_after_a_wrong_majority() {
-    let mut site = ledgers(Kind::Files, &ALL, First, OFTEN);
-    site.run(&[1, 2], Stricter);
-    site.add(1);
-    site.all_show(2);
-    outvote_node_3(&site);
-    site.wait_for(&[1, 2], |status| status.outvoted == [NodeId(3)]);
-    site.run(&[1, 2], First);
-    site.add(0);
+fn unnoticed_wrong_majority_is_taken_back_without_a_warning() {
+    let mut site = with_differing_node_3(Stricter);
+    site.run(&[2], Stricter);
+    site.wait_for(&[2, 3], |status| status.outvoted == [NodeId(1)]);
     site.run(&[3], First);
+    site.run(&[2], First);
     all_agree(&site);
+}
+
+#[test]
+fn listed_voter_is_released_by_an_acceptance_or_a_disabled_check() {
+    for (check_entries, value) in [(1024, Some(todays_value())), (0, None)] {
+        let mut site = with_differing_node_3(Reworded);
+        site.set_options(options(check_entries, value));
+        site.run(&[3], Reworded);
+        all_agree(&site);
+    }
 }
 
 #[test]

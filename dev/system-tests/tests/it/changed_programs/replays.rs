@@ -119,6 +119,8 @@ fn corrected_program_gets_past_a_panic() {
 #[test]
 fn disabled_check_refuses_no_replay() {
     let mut site = confirmed(1024);
+    refuse(&mut site, &[3], Stricter);
+    assert!(site.problem(3).contains("`--divergence-check-entries 0`"));
     site.set_options(options(0, None));
     site.run(&ALL, Stricter);
     site.add(1);
@@ -136,32 +138,61 @@ fn missing_foreign_or_damaged_baseline_skips_one_check() {
     site.wait_for_protection(&ALL, First);
 }
 
-/// Each step restarts some nodes. Node 3 has a snapshot if it is not among the nodes that are `refusing` the next change.
-fn accepts_one_change(steps: &[&[u64]], refusing: &[u64]) {
+/// Each step restarts some nodes, while the others compare their responses.
+fn accepts_one_change(steps: &[&[u64]], snapshots: &[u64]) {
     let mut site = confirmed(OFTEN);
-    if !refusing.contains(&3) {
-        block_on(site.nodes[&3].snapshot()).unwrap();
-    }
     let value = refuse(&mut site, &[1], Reworded);
+    site.run(&[1], First);
+    site.all_show(LARGE + 1);
+    for id in snapshots {
+        block_on(site.nodes[id].snapshot()).unwrap();
+    }
     site.set_options(options(OFTEN, value));
     for (count, ids) in (2..).zip(steps) {
         site.run(ids, Reworded);
+        // After a snapshot, the checksums agree at first, but that must not end the acceptance.
+        site.compare();
         site.add(LARGE);
         site.compare();
         site.all_show(count * LARGE + 1);
+        site.wait_for(&ALL, |status| status.outvoted.is_empty() && status.diverged.is_none());
     }
-    site.wait_for_protection(refusing, First);
-    assert_ne!(refuse(&mut site, refusing, Stricter), value);
+    // The value is used up, so the next change is checked.
+    site.run(&[1], Stricter);
+    site.wait_for(&[1], |status| status.replay_differs_at.is_some());
 }
 
 #[test]
 fn value_accepts_one_change_in_a_rollout() {
-    accepts_one_change(&[&[1], &[2], &[3]], &ALL);
+    accepts_one_change(&[&[1], &[2], &[3]], &[]);
+}
+
+#[test]
+fn value_accepts_a_change_that_first_shows_during_the_rollout() {
+    accepts_one_change(&[&[3], &[2], &[1]], &ALL);
 }
 
 #[test]
 fn value_accepts_one_change_at_once_on_different_snapshots() {
-    accepts_one_change(&[&ALL], &[1, 2]);
+    accepts_one_change(&[&ALL], &[3]);
+}
+
+#[test]
+fn finished_rollout_is_taken_back_as_the_refusal_says() {
+    let mut site = ledgers(Kind::Files, &ALL, First, 1024);
+    site.run(&ALL, Stricter);
+    site.add(LARGE);
+    site.wait_for_protection(&ALL, First);
+    refuse(&mut site, &[3], First);
+    assert!(site.problem(3).contains("start the later program again, take a snapshot"));
+    site.run(&[3], Stricter);
+    site.all_show(1);
+    for node in site.nodes.values() {
+        block_on(node.snapshot()).unwrap();
+    }
+    site.run(&ALL, First);
+    site.add(LARGE);
+    site.all_show(LARGE + 1);
 }
 
 #[test]

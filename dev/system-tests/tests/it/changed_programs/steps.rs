@@ -1,5 +1,7 @@
 //! The steps that the tests take on a site of [`Ledger`].
 
+use std::time::UNIX_EPOCH;
+
 use raft_rsm::storage::Inspection;
 use raft_rsm::{Consistency, Options, StopReason, block_on, with_causes};
 use test_cluster::Kind;
@@ -26,6 +28,11 @@ pub(super) fn options(
         options.divergence_check_entries = check_entries;
         options.accept_change = accept_change;
     }
+}
+
+/// Returns a value for `accept_change` that a refusal would print now.
+pub(super) fn todays_value() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600
 }
 
 /// Returns when all nodes have applied a first command.

@@ -34,7 +34,8 @@ use crate::storage::baseline::Outvoted;
 const QUESTIONS_MAX: u32 = 6;
 
 /// How long a node that still differs after a restart waits before it stops again, beyond one election timeout.
-/// The majority may have been wrong, and may since have returned to this node's program.
+/// The majority may have been wrong, and may since have returned to this node's program. The time counts only while
+/// the node knows a leader, because it asks the members only then.
 const NEW_MAJORITY_WAIT: Duration = Duration::from_secs(2);
 
 /// The time between two reminders to an outvoted member. A member that agrees again says so in its answer.
@@ -82,15 +83,15 @@ impl DivergenceCheck {
     /// Returns `None` if the node has nothing to compare yet.
     pub(super) fn at_start(stored: &Stored, state: &mut State) -> Option<Box<DivergenceCheck>> {
         let outvoted = stored.check.as_ref().and_then(|it| it.baseline.outvoted);
-        // A node with a baseline exchanges checksums from its first entry on: see `recording.rs`.
-        let first_point_max = if stored.check.is_some() { 1 } else { ANEW_EACH_ENTRIES };
-        let first_point = state.options.divergence_check_entries.min(first_point_max);
+        // A node with a baseline exchanges checksums from its first entry on, unless this start has switched the
+        // check off. The members must forget its earlier answers in both cases: see `recording.rs`.
+        let first_point = match stored.check {
+            Some(_) => 1,
+            None => state.options.divergence_check_entries.min(ANEW_EACH_ENTRIES),
+        };
         let started_at = stored.state_index();
         let last = state.node.last().index.max(started_at);
-        // A founder has entry 1 at its first start. If it announced a restart, the members would later blame a
-        // difference on a change of its program.
-        let is_new = last <= LogIndex(1);
-        let had_checksum = !is_new && (1..=last.0).contains(&first_point);
+        let had_checksum = (1..=last.0).contains(&first_point);
         if !had_checksum && outvoted.is_none() {
             return None;
         }
@@ -171,6 +172,10 @@ impl DivergenceCheck {
         };
         if agrees {
             self.return_to_cluster(state);
+            return Ok(());
+        }
+        if state.node.leader().is_none() {
+            self.stop_at = None;
             return Ok(());
         }
         let wait = NEW_MAJORITY_WAIT.saturating_add(state.election_timeout());

@@ -132,7 +132,7 @@ impl Duties {
             PeerMessage::Restarted(first) => {
                 self.divergence(state).peer_restarted(from, first, state);
                 if let Some(recording) = &mut self.recording {
-                    recording.peer_restarted(from, state);
+                    recording.peer_restarted(from);
                 }
             }
             PeerMessage::Compared => self.divergence(state).peer_compared(from),

@@ -79,10 +79,13 @@ impl Duties {
         status.knows_removal = self.is_removed();
         match &self.divergence {
             Some(divergence) => divergence.publish(status),
-            None => status.diverged = None,
+            None => {
+                status.diverged = None;
+                status.outvoted.clear();
+            }
         }
         if let Some(recording) = &self.recording {
-            recording.publish(status);
+            recording.publish(status, state);
         }
         status.machine_hangs = self.apply_stall.hangs();
         status.disk_full = self.disk_space.is_full();

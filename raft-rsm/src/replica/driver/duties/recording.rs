@@ -1,8 +1,12 @@
 //! Keeps the [`Baseline`] current, with which the next start compares its program: see `program_check.rs`.
 //!
 //! The node records its checksum once in each second of log time, before each reset, and when the log has become
-//! quiet. It exchanges these checksums with the voters. Equal checksums show that the responses are repeatable, so
-//! a replay with other responses must come from a changed program. The exchange itself stops no node.
+//! quiet. It exchanges these checksums with the voters. The exchange stops no node, but has two results:
+//!
+//! - If all voters agree, the checksum is *confirmed*, and a replay with other responses is refused. A majority is
+//!   not enough, because it may already run a wrong program. While one voter has the previous program, that program
+//!   has given each confirmed checksum, so it can return on all nodes.
+//! - If a voter differs from a majority, that majority lists it in the status, which halts a rollout.
 //!
 //! Invariant: a program replaces no record before it has passed the check against that record. Otherwise a
 //! supervisor's restart would get a refused program through.
@@ -13,15 +17,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use raft_core::{EntryId, LogIndex, NodeId};
 
-use self::confirmations::Confirmations;
+use self::confirmations::{Confirmations, Outcome};
 use super::NEVER;
 use super::divergence::DivergenceCheck;
 use crate::codec::shape::{CommandShapes, StateShapes};
-use crate::replica::checksum::{ChecksumPoint, covers, next_reset};
+use crate::replica::checksum::{ChecksumPoint, covers};
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::program_check::{Acceptance, ProgramCheck};
-use crate::status::{Divergence, Status};
+use crate::status::Status;
 use crate::storage::baseline::Baseline;
 
 /// The time between two steps. The log is quiet if the node has applied no entry between them.
@@ -29,9 +33,6 @@ const STEP_EACH: Duration = Duration::from_millis(200);
 
 /// The least time between two saves that change only checksums.
 const SAVE_EACH: Duration = Duration::from_secs(1);
-
-/// For this time after the restart of a member, a changed program is the likely cause if it is outvoted.
-const ROLLOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) struct Recording {
     /// Its `checksums` are updated only for a save.
@@ -44,11 +45,15 @@ pub(super) struct Recording {
     /// The last applied entry with its checksum, until it is recorded.
     latest: Option<(EntryId, u32)>,
     applied_at_last_step: LogIndex,
-    /// A voter that differs while this node accepts a change.
-    tolerated: Option<Divergence>,
-    /// The members that have restarted while this node ran, and had not differed before, each with the end of its
-    /// [`ROLLOUT_MAX`].
-    restarted: Vec<(NodeId, Duration)>,
+    /// The result of the exchange, as of the latest run.
+    outcome: Outcome,
+    /// Whether any responses had differed before the start. The operator is then expected to change the program.
+    was_disputed: bool,
+    /// Whether all voters have agreed with the replay of disputed responses.
+    is_dispute_over: bool,
+    /// The end of the day of an accepted change. Until then, the node neither asks nor answers, because the other
+    /// nodes may still have the previous program.
+    silent_until: Duration,
     /// Whether another step may have work.
     is_active: bool,
     step_at: Option<Duration>,
@@ -75,8 +80,10 @@ impl Recording {
             commands: Some(check.commands.clone()),
             latest: None,
             applied_at_last_step: LogIndex::ZERO,
-            tolerated: None,
-            restarted: Vec::new(),
+            outcome: Outcome::default(),
+            was_disputed: !check.baseline.differing.is_empty() || check.baseline.outvoted.is_some(),
+            is_dispute_over: false,
+            silent_until: state.after(check.accepted_for),
             is_active: false,
             step_at: None,
             is_unsaved: false,
@@ -95,9 +102,23 @@ impl Recording {
         !self.baseline.differing.is_empty()
     }
 
-    pub(super) fn publish(&self, status: &mut Status) {
-        status.replay_differs_at = self.confirmations.differs_at;
-        status.diverged = status.diverged.or(self.tolerated);
+    /// Adds to the fields that [`DivergenceCheck::publish`] has set.
+    pub(super) fn publish(&self, status: &mut Status, state: &State) {
+        let Outcome { compared, differing, minority, .. } = &self.outcome;
+        let takes_part = state.options.divergence_check_entries > 0 && !self.is_silent(state);
+        status.responses_compared = takes_part.then_some(*compared);
+        // After a rollback, the replay must differ from the run of the wrong program.
+        status.replay_differs_at = self.confirmations.differs_at.filter(|_| !self.is_dispute_over);
+        status.diverged = status.diverged.or(differing.filter(|it| !self.tolerates(it.index)));
+        for it in minority.iter().filter(|it| !self.tolerates(it.index)) {
+            if let Err(at) = status.outvoted.binary_search(&it.peer) {
+                status.outvoted.insert(at, it.peer);
+            }
+        }
+    }
+
+    fn is_silent(&self, state: &State) -> bool {
+        state.now < self.silent_until
     }
 
     pub(super) fn applied(&mut self, last: EntryId, checksum: Option<u32>) {
@@ -130,7 +151,7 @@ impl Recording {
         told: ChecksumPoint,
         state: &State,
     ) -> Option<ChecksumPoint> {
-        if state.is_unchecked() {
+        if state.is_unchecked() || self.is_silent(state) {
             return None;
         }
         let index = told.index;
@@ -152,38 +173,25 @@ impl Recording {
 
     fn differs(&mut self, peer: NodeId, index: LogIndex, state: &State) {
         if self.tolerates(index) {
-            self.tolerated = Some(Divergence { peer, index });
-        } else if let Some(latest) = self.baseline.differing.get_mut(&peer) {
+            return;
+        }
+        if let Some(latest) = self.baseline.differing.get_mut(&peer) {
             *latest = index.max(*latest);
         } else {
             tracing::warn!(
                 node = %state.node.id(), %peer, %index,
-                "another voter has given other responses; if you are upgrading the nodes, halt the rollout; while the \
-                 voters differ, a start does not refuse a changed `apply`"
+                "another voter has given other responses; if you are upgrading the nodes, halt the rollout, and start \
+                 the previous program on each node that has the new one; see docs/upgrade-checks.md"
             );
             self.baseline.differing.insert(peer, index);
             self.save_soon();
         }
     }
 
-    pub(super) fn peer_restarted(&mut self, peer: NodeId, state: &State) {
-        if !self.baseline.differing.contains_key(&peer) {
-            self.restarted.retain(|(id, _)| *id != peer && state.is_member(*id));
-            self.restarted.push((peer, state.after(ROLLOUT_MAX)));
-        }
-    }
-
-    /// If `peer` has differed only since a restart, its program has probably changed. The confirmations then stay
-    /// valid, so that this node refuses the same program. Any other member may be the last one with the previous
-    /// program, or the majority may have agreed by chance. This node must then be able to start with other responses.
-    fn peer_outvoted(&mut self, peer: NodeId, index: LogIndex, state: &State) {
-        if self.restarted.iter().any(|(id, until)| *id == peer && state.now < *until) {
-            if self.baseline.differing.remove(&peer).is_some() {
-                self.save_soon();
-            }
-        } else if state.node.configuration().is_voter(peer) {
-            self.differs(peer, index, state);
-        }
+    /// `peer` may have another program now, so the node asks it again.
+    pub(super) fn peer_restarted(&mut self, peer: NodeId) {
+        self.confirmations.forget(peer);
+        self.is_active = true;
     }
 
     /// Returns whether applied entries have given this duty work.
@@ -220,8 +228,10 @@ impl Recording {
         }
         let questions = self.confirmations.take_questions(&other_voters(state));
         self.is_active = self.latest.is_some() || !questions.is_empty();
-        for (voter, own) in questions {
-            state.send(voter, PeerMessage::ResponsesQuestion(own));
+        if !self.is_silent(state) {
+            for (voter, own) in questions {
+                state.send(voter, PeerMessage::ResponsesQuestion(own));
+            }
         }
     }
 
@@ -237,17 +247,18 @@ impl Recording {
         if std::mem::replace(&mut self.baseline.outvoted, outvoted) != outvoted {
             self.save_soon();
         }
+        // Under load, the comparison that stops a voter can come before the first exchange with it.
         for (peer, index) in divergence.into_iter().flat_map(DivergenceCheck::outvoted_peers) {
-            if next_reset(index) > snapshot {
-                self.peer_outvoted(peer, index, state);
+            if index > snapshot && state.node.configuration().is_voter(peer) {
+                self.differs(peer, index, state);
             }
         }
+        self.outcome = self.confirmations.outcome(&other_voters(state), state.node.configuration());
+        let differs_at = self.confirmations.differs_at.filter(|_| self.was_disputed);
+        self.is_dispute_over |= differs_at.is_some() && self.outcome.agreed >= differs_at;
         if let Some(accepted) = &mut self.baseline.accepted {
-            if accepted.agreed_at.is_none() {
-                let agreed_at = self.confirmations.agreed_by_all(&other_voters(state));
-                accepted.agreed_at = agreed_at.filter(|index| *index >= self.last_at_start);
-            }
-            self.tolerated.take_if(|_| accepted.agreed_at.is_some());
+            let agreed = self.outcome.agreed.filter(|index| *index >= self.last_at_start);
+            accepted.agreed_at = accepted.agreed_at.or(agreed);
         }
     }
 
@@ -263,9 +274,7 @@ impl Recording {
         // After a replay that has differed, the voters may confirm a wrong program. The previous one must still start.
         let own = state.node.id();
         self.baseline.differing.extend(self.confirmations.differs_at.map(|index| (own, index)));
-        self.baseline
-            .differing
-            .retain(|id, index| snapshot < if *id == own { *index } else { next_reset(*index) });
+        self.baseline.differing.retain(|_, index| snapshot < *index);
         state.actions.push(Action::SaveBaseline(Box::new(self.baseline.clone())));
         self.is_unsaved = false;
         self.save_at = state.after(SAVE_EACH);
@@ -285,7 +294,7 @@ impl Recording {
         if state.is_outvoted {
             let date = UNIX_EPOCH + state.date.latest().unwrap_or_default();
             let remedy = Acceptance::new(None, date).remedy(self.baseline.accepted);
-            tracing::warn!(node = %state.node.id(), "if the program of this outvoted replica has changed, {remedy}");
+            tracing::warn!(node = %state.node.id(), "this replica is outvoted; if a rollout is under way, {remedy}");
         }
         if state.is_outvoted || self.wants_save(state) {
             self.save(snapshot, state);

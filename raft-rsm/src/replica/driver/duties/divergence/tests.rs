@@ -58,6 +58,11 @@ impl Restarted {
         self.check.run(&mut self.state)
     }
 
+    fn finds_leader(&mut self) {
+        follow_node_2(&mut self.state);
+        self.waits(Duration::ZERO).unwrap();
+    }
+
     fn sent_to(&mut self, peer: u64) -> Vec<PeerMessage> {
         sent(&mut self.state).into_iter().filter(|it| it.0 == peer).map(|it| it.1).collect()
     }
@@ -80,6 +85,7 @@ fn two_outvoted_nodes_do_not_let_each_other_return() {
     node.hears(2, 20, WRONG).unwrap();
     node.hears(3, 20, RIGHT).unwrap();
     assert_eq!(sent(&mut node.state), []);
+    node.finds_leader();
     assert!(node.waits(60 * SECOND).is_err());
 }
 
@@ -157,13 +163,22 @@ fn restart_is_announced_before_the_first_checksum() {
 }
 
 #[test]
-fn first_start_of_a_founder_is_not_announced_as_a_restart() {
+fn restart_without_the_check_is_announced_too() {
     let stored = Stored { check: Some(program_check(Baseline::default())), ..Stored::default() };
     let mut state = leader();
-    assert_eq!(state.node.last().index, LogIndex(1));
-    assert!(DivergenceCheck::at_start(&stored, &mut state).is_none());
-    state.propose(command(1)).unwrap();
-    assert!(DivergenceCheck::at_start(&stored, &mut state).is_some());
+    state.options_mut().divergence_check_entries = 0;
+    DivergenceCheck::at_start(&stored, &mut state).unwrap().run(&mut state).unwrap();
+    assert_eq!(sent(&mut state), [2, 3].map(|to| (to, PeerMessage::Restarted(LogIndex(1)))));
+}
+
+#[test]
+fn outvoted_node_stops_only_after_it_could_ask() {
+    let mut node = Restarted::outvoted_at(20, follower());
+    node.reaches(20, WRONG).unwrap();
+    assert!(node.waits(60 * SECOND).is_ok());
+    node.finds_leader();
+    assert!(node.waits(SECOND).is_ok());
+    assert!(node.waits(60 * SECOND).is_err());
 }
 
 #[test]

@@ -4,13 +4,15 @@ use raft_core::{Configuration, EntryId, LogIndex, NodeId};
 
 use crate::replica::checksum::{ChecksumPoint, RESETS_MAX, is_reset};
 use crate::replica::driver::duties::divergence::is_majority;
+use crate::status::Divergence;
 use crate::storage::baseline::Recorded;
 
 /// The node keeps this many of its latest checksums, so that it can answer a voter that lags by some seconds.
 const RECENT_MAX: usize = 16;
 
-/// How often the node sends a checksum to a voter that does not answer. A voter that reaches the entry later sends
-/// its own checksum, which counts as an answer.
+/// How often the node sends the checksum of a reset to a voter that does not answer. A voter that reaches the entry
+/// later sends its own checksum, which counts as an answer. The latest checksum has no such limit, because in a quiet
+/// log no later one would show a difference.
 const QUESTIONS_MAX: u8 = 5;
 
 struct Point {
@@ -33,9 +35,31 @@ impl Point {
         ChecksumPoint { index: self.index(), checksum: self.recorded.checksum }
     }
 
-    fn agrees(&self, voter: NodeId) -> bool {
-        self.answers.contains(&(voter, true))
+    /// Returns whether `voter` has agreed, or `None` if it has not answered.
+    fn answer_of(&self, voter: NodeId) -> Option<bool> {
+        self.answers.iter().find_map(|(id, agrees)| (*id == voter).then_some(*agrees))
     }
+
+    fn agrees(&self, voter: NodeId) -> bool {
+        self.answer_of(voter) == Some(true)
+    }
+
+    fn is_answered_by(&self, voters: &[NodeId]) -> bool {
+        voters.iter().all(|id| self.answer_of(*id).is_some())
+    }
+}
+
+/// What the latest answers of the other voters show.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Outcome {
+    /// The latest index for which all of them have answered.
+    pub(super) compared: LogIndex,
+    /// The latest index at which all of them have agreed with this node.
+    pub(super) agreed: Option<LogIndex>,
+    /// A voter whose latest answer differs from this node's checksum.
+    pub(super) differing: Option<Divergence>,
+    /// The voters that differ from a majority which agrees with this node.
+    pub(super) minority: Vec<Divergence>,
 }
 
 pub(super) struct Confirmations {
@@ -105,8 +129,8 @@ impl Confirmations {
             let agrees = told == point.message();
             point.answers.retain(|(voter, _)| *voter != peer && members.is_voter(*voter));
             point.answers.push((peer, agrees));
-            point.recorded.is_confirmed |=
-                agrees && is_majority(members, |id| id == self.id || point.agrees(id));
+            let mut voters = members.voters().iter().chain(members.outgoing());
+            point.recorded.is_confirmed |= voters.all(|it| it.id == self.id || point.agrees(it.id));
         }
         Some(point.message())
     }
@@ -116,21 +140,45 @@ impl Confirmations {
         let mut questions = Vec::new();
         let count = self.reached_count();
         for point in &mut self.points[..count] {
-            if point.questions < QUESTIONS_MAX
-                && (point.index() == self.reached || is_reset(point.index()))
-            {
-                point.questions += 1;
-                let silent =
-                    voters.iter().filter(|id| point.answers.iter().all(|(voter, _)| voter != *id));
+            let is_open_reset = is_reset(point.index()) && point.questions < QUESTIONS_MAX;
+            if is_open_reset || point.index() == self.reached {
+                point.questions += u8::from(is_open_reset);
+                let silent = voters.iter().filter(|id| point.answer_of(**id).is_none());
                 questions.extend(silent.map(|id| (*id, point.message())));
             }
         }
         questions
     }
 
-    /// Returns the latest index at which all of `voters` have agreed with this node.
-    pub(super) fn agreed_by_all(&self, voters: &[NodeId]) -> Option<LogIndex> {
-        let reached = &self.points[..self.reached_count()];
-        reached.iter().rfind(|point| voters.iter().all(|id| point.agrees(*id))).map(Point::index)
+    /// Drops the answers of `voter`, which has restarted.
+    pub(super) fn forget(&mut self, voter: NodeId) {
+        for point in &mut self.points {
+            point.answers.retain(|(id, _)| *id != voter);
+            point.questions = 0;
+        }
+    }
+
+    /// `voters` are the other voters.
+    pub(super) fn outcome(&self, voters: &[NodeId], members: &Configuration) -> Outcome {
+        let latest_first = || self.points[..self.reached_count()].iter().rev();
+        let compared = latest_first().find(|point| point.is_answered_by(voters));
+        let agreed = latest_first().find(|point| voters.iter().all(|id| point.agrees(*id)));
+        let mut outcome = Outcome {
+            compared: compared.map(Point::index).unwrap_or_default(),
+            agreed: agreed.map(Point::index),
+            ..Outcome::default()
+        };
+        let has_majority =
+            |point: &Point| is_majority(members, |id| id == self.id || point.agrees(id));
+        for peer in voters.iter().copied() {
+            let answered = latest_first().filter(|point| point.answer_of(peer).is_some());
+            // A point at which answers are still missing must not hide the result of an earlier one.
+            let recent = answered.take_while(|point| point.index() >= outcome.compared);
+            let mut differences = recent.take_while(|point| !point.agrees(peer));
+            let divergence = |point: &Point| Divergence { peer, index: point.index() };
+            outcome.differing = outcome.differing.or(differences.clone().next().map(divergence));
+            outcome.minority.extend(differences.find(|point| has_majority(point)).map(divergence));
+        }
+        outcome
     }
 }

@@ -3,7 +3,10 @@ use raft_core::{Configuration, Term};
 use super::*;
 use crate::replica::checksum::ANEW_EACH_ENTRIES;
 use crate::replica::driver::fixtures::*;
+use crate::replica::raft::first_status;
 use crate::storage::baseline::{Accepted, Recorded};
+
+const STEPS: usize = 20;
 
 fn id(index: u64) -> EntryId {
     EntryId::new(Term(1), LogIndex(index))
@@ -55,14 +58,25 @@ impl Recorder {
         }
     }
 
-    /// Runs the duty until it needs no timer. Returns the last baseline that it has saved.
+    /// Runs the duty once. Returns whether it needs a timer.
+    fn steps(&mut self) -> bool {
+        self.state.now += STEP_EACH;
+        self.recording.run(self.snapshot, Some(&self.divergence), &mut self.state) != NEVER
+    }
+
+    fn status(&mut self) -> Status {
+        self.steps();
+        let mut status = first_status(&self.state.node, None, 0, &self.state.options);
+        self.recording.publish(&mut status, &self.state);
+        status
+    }
+
+    /// Runs the duty for some seconds. Returns the last baseline that it has saved.
     fn settles(&mut self) -> Option<Baseline> {
         self.state.actions.clear();
-        let has_settled = (0..100).any(|_| {
-            self.state.now += STEP_EACH;
-            self.recording.run(self.snapshot, Some(&self.divergence), &mut self.state) == NEVER
-        });
-        assert!(has_settled);
+        for _ in 0..STEPS {
+            self.steps();
+        }
         self.state.actions.iter().rev().find_map(|action| {
             let Action::SaveBaseline(baseline) = action else { return None };
             Some(Baseline::clone(baseline))
@@ -71,15 +85,67 @@ impl Recorder {
 }
 
 #[test]
-fn quiet_log_is_confirmed_by_a_late_answer() {
+fn quiet_log_is_asked_about_until_all_voters_confirm_it() {
     let mut node = Recorder::with(Baseline::default());
     node.applies(10);
     assert_eq!(node.settles().unwrap().checksums, [recorded(10, false)]);
-    let questions = [2, 3].map(|to| (to, PeerMessage::ResponsesQuestion(point(10, 7))));
-    assert_eq!(sent(&mut node.state), questions.repeat(5));
     node.recording.hear(NodeId(2), point(10, 7), &node.state);
+    assert_eq!(node.settles().unwrap().checksums, [recorded(10, false)]);
+    assert_eq!(sent(&mut node.state), [(3, PeerMessage::ResponsesQuestion(point(10, 7))); STEPS]);
+    assert_eq!(node.status().responses_compared, Some(LogIndex::ZERO));
+    node.recording.hear(NodeId(3), point(10, 7), &node.state);
     assert_eq!(node.settles().unwrap().checksums, [recorded(10, true)]);
-    assert_eq!(node.settles(), None);
+    assert_eq!(node.status().responses_compared, Some(LogIndex(10)));
+    assert!(!node.steps());
+}
+
+#[test]
+fn only_a_majority_lists_a_voter_as_outvoted() {
+    let mut node = Recorder::with(Baseline::default());
+    node.compares(9, [7, 8]);
+    assert_eq!(node.status().outvoted, [NodeId(3)]);
+    node.compares(10, [6, 8]);
+    let status = node.status();
+    assert_eq!((status.outvoted.len(), status.diverged.is_some()), (0, true));
+    node.compares(11, [7, 7]);
+    assert_eq!(node.status().diverged, None);
+}
+
+#[test]
+fn voter_stays_listed_while_a_later_answer_is_missing() {
+    let mut node = Recorder::with(Baseline::default());
+    node.compares(9, [7, 8]);
+    node.applies(10);
+    node.recording.hear(NodeId(3), point(10, 8), &node.state);
+    let status = node.status();
+    assert_eq!((status.outvoted, status.responses_compared), (vec![NodeId(3)], Some(LogIndex(9))));
+}
+
+#[test]
+fn restarted_voter_is_asked_again_and_no_longer_listed() {
+    let mut node = Recorder::with(Baseline::default());
+    node.compares(9, [7, 8]);
+    node.settles();
+    node.recording.peer_restarted(NodeId(3));
+    let status = node.status();
+    assert_eq!((status.outvoted, status.responses_compared), (vec![], Some(LogIndex::ZERO)));
+    node.settles();
+    assert_eq!(sent(&mut node.state)[0], (3, PeerMessage::ResponsesQuestion(point(9, 7))));
+}
+
+#[test]
+fn replay_warning_ends_only_after_a_dispute_is_over() {
+    for was_disputed in [false, true] {
+        let checksums = vec![Recorded { checksum: 6, ..recorded(10, false) }];
+        let differing = was_disputed.then_some((NodeId(2), LogIndex(10))).into_iter().collect();
+        let mut node = Recorder::with(Baseline { checksums, differing, ..Baseline::default() });
+        node.compares(10, [7, 6]);
+        assert_eq!(node.status().replay_differs_at, Some(LogIndex(10)));
+        node.compares(10, [7, 7]);
+        assert_eq!(node.status().replay_differs_at.is_none(), was_disputed);
+        node.recording.peer_restarted(NodeId(3));
+        assert_eq!(node.status().replay_differs_at.is_none(), was_disputed);
+    }
 }
 
 #[test]
@@ -90,24 +156,6 @@ fn difference_ends_by_an_agreement_before_the_next_reset() {
         node.compares(index, [7, 7]);
         assert_eq!(node.settles().unwrap().differing.is_empty(), has_ended);
     }
-}
-
-#[test]
-fn voter_outvoted_after_its_restart_voids_no_confirmation() {
-    let mut node = Recorder::with(Baseline::default());
-    node.recording.peer_restarted(NodeId(3), &node.state);
-    node.compares(9, [7, 8]);
-    node.outvotes_node_3();
-    assert!(node.settles().unwrap().differing.is_empty());
-}
-
-#[test]
-fn voter_outvoted_long_after_its_restart_counts_as_differing() {
-    let mut node = Recorder::with(Baseline::default());
-    node.recording.peer_restarted(NodeId(3), &node.state);
-    node.state.now += ROLLOUT_MAX;
-    node.outvotes_node_3();
-    assert!(node.settles().unwrap().differing.contains_key(&NodeId(3)));
 }
 
 #[test]
@@ -122,15 +170,15 @@ fn differing_replay_keeps_the_way_back_until_a_snapshot() {
 }
 
 #[test]
-fn voter_outvoted_before_its_restart_counts_as_differing() {
+fn outvoted_voter_counts_as_differing_until_a_snapshot() {
     let mut node = Recorder::with(Baseline::default());
     node.outvotes_node_3();
     assert!(node.settles().unwrap().differing.contains_key(&NodeId(3)));
-    node.recording.peer_restarted(NodeId(3), &node.state);
+    node.recording.peer_restarted(NodeId(3));
     assert_eq!(node.settles(), None);
 
-    node.snapshot = LogIndex(ANEW_EACH_ENTRIES);
-    node.applies(ANEW_EACH_ENTRIES + 1);
+    node.snapshot = LogIndex(10);
+    node.applies(11);
     assert!(node.settles().unwrap().differing.is_empty());
     assert_eq!(node.settles(), None);
 }
@@ -152,6 +200,7 @@ fn accepted_change_is_tolerated_until_all_voters_agree() {
     let mut node = Recorder::with(Baseline { accepted, ..Baseline::default() });
     node.compares(10, [7, 8]);
     assert!(node.settles().unwrap().differing.is_empty());
+    assert_eq!(node.status().outvoted, []);
     assert!(node.recording.tolerates(LogIndex(21)));
     node.compares(20, [7, 7]);
     assert_eq!(node.settles().unwrap().accepted.unwrap().agreed_at, Some(LogIndex(20)));
@@ -159,11 +208,25 @@ fn accepted_change_is_tolerated_until_all_voters_agree() {
 }
 
 #[test]
-fn confirmation_needs_a_majority_of_distinct_voters() {
+fn node_compares_nothing_on_the_day_of_an_accepted_change() {
+    let accepted = Some(Accepted { value: 1, agreed_at: None });
+    let mut node = Recorder::with(Baseline { accepted, ..Baseline::default() });
+    node.recording.silent_until = node.state.after(60 * SECOND);
+    node.compares(10, [7, 7]);
+    assert_eq!(node.recording.hear(NodeId(2), point(10, 7), &node.state), None);
+    assert_eq!(node.settles().unwrap().accepted, accepted);
+    assert_eq!((sent(&mut node.state), node.status().responses_compared), (vec![], None));
+    node.state.now += 60 * SECOND;
+    node.settles();
+    assert_eq!(sent(&mut node.state)[0], (2, PeerMessage::ResponsesQuestion(point(10, 7))));
+}
+
+#[test]
+fn confirmation_needs_all_voters() {
     let members = Configuration::new((1..=5).map(NodeId), [NodeId(6)]);
     let mut confirmations = Confirmations::new(NodeId(1), std::iter::empty());
     confirmations.add(id(10), 7);
-    for (peer, checksum) in [(2, 7), (2, 7), (6, 7), (3, 8), (4, 7)] {
+    for (peer, checksum) in [(2, 7), (2, 7), (6, 7), (3, 8), (5, 7), (3, 7), (4, 7)] {
         confirmations.hear(NodeId(peer), point(10, checksum), &members);
         assert_eq!(confirmations.recorded().next(), Some(recorded(10, peer == 4)));
     }
