@@ -96,6 +96,7 @@ pub(crate) use state_folder::StateFolder;
 
 use crate::codec::image::{STUB, STUB_BYTES};
 pub use crate::error::StorageError;
+pub use crate::replica::applier::trial::TrialReport;
 use crate::runtime::Job;
 
 /// The log, the hard state and the snapshots of one node.

@@ -237,8 +237,9 @@ impl Original for Inspection {
         let baseline = file.read(self.identity.incarnation);
         if baseline.is_none() {
             tracing::warn!(
-                "this data has no baseline, so the trial cannot notice a changed `apply`, or a changed type that \
-                 still decodes; only the data directory of a node has one, see docs/upgrade-checks.md"
+                "this data has no baseline, so the trial does not fail for a changed `apply`, or a changed type that \
+                 still decodes; before an upgrade, compare the checksums of both programs: see \
+                 docs/backups.md#compare-two-programs"
             );
         }
         baseline

@@ -1,5 +1,7 @@
 //! `Inspection::try_restore` finds the backups that a machine cannot read.
 
+mod checksums;
+
 use std::io::{self, Read};
 use std::marker::PhantomData;
 
@@ -93,6 +95,16 @@ fn trial_applies_each_command_once() {
 }
 
 #[test]
+fn trial_counts_only_the_commands_that_it_applies() {
+    let [whole, after_snapshot] =
+        [false, true].map(backup).map(|(backup, _dir)| backup.trial(machine(None)).unwrap().1);
+    assert_eq!([whole.commands, after_snapshot.commands], [2, 1]);
+    assert_eq!(whole.entries, whole.index.0);
+    assert!((2..after_snapshot.index.0).contains(&after_snapshot.entries));
+    assert_eq!(whole.checksum, after_snapshot.checksum);
+}
+
+#[test]
 fn trial_names_the_step_that_fails() {
     let (backup, _dir) = backup(true);
     assert_fails(backup.try_restore(machine(Quirk::RestoresJson)), "the snapshot up to");
@@ -144,6 +156,7 @@ fn trial_refuses_databases() {
     site.stop(1);
     let found = Inspection::of(&site.path(1)).unwrap();
     assert_fails(found.try_restore(Sum::default()).map(drop), "needs a state in memory");
+    assert_fails(found.trial(Sum::default()).map(drop), "gets no checksum");
     assert_fails(found.try_restore(machine(Quirk::HasBookmark)), "needs a state in memory");
     assert_fails(found.try_restore(machine(None)), "the machine has none");
 }

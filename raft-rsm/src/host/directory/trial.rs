@@ -5,11 +5,59 @@ use crate::host::{GroupId, GroupLabel, HostDirectory, HostOptions};
 use crate::panics::catch;
 use crate::replica::applier::trial::Trial;
 use crate::storage::export::Original;
-use crate::storage::{Inspection, StorageError};
+use crate::storage::{Inspection, StorageError, TrialReport};
+
+/// Stored data from which a trial can restore a group.
+trait GroupData {
+    fn run_trial(
+        &self,
+        options: &HostOptions,
+        group: GroupId,
+        machine: &str,
+    ) -> Result<Option<TrialReport>, StorageError>;
+}
+
+impl GroupData for Inspection {
+    fn run_trial(
+        &self,
+        options: &HostOptions,
+        group: GroupId,
+        machine: &str,
+    ) -> Result<Option<TrialReport>, StorageError> {
+        options.run_trial(group, machine, self)
+    }
+}
+
+impl GroupData for HostDirectory {
+    fn run_trial(
+        &self,
+        options: &HostOptions,
+        group: GroupId,
+        machine: &str,
+    ) -> Result<Option<TrialReport>, StorageError> {
+        options.run_trial(group, machine, &self.stopped.storage(group)?)
+    }
+}
 
 impl HostOptions {
+    /// Like [`Inspection::trial`], with the registered machine of the name `machine`, as created for `group`. `data`
+    /// is the [`Inspection`] of a backup, whose field [`group`](Inspection::group) has both values. Returns `None`
+    /// if the machine has a database, because such a machine gets no trial and no checksum.
+    ///
+    /// # Errors
+    /// No machine has this name, or the trial fails as in [`Inspection::try_restore`].
+    #[expect(private_bounds, reason = "`inspect` also passes the directory of a stopped host")]
+    pub fn trial(
+        &self,
+        group: GroupId,
+        machine: &str,
+        data: &impl GroupData,
+    ) -> Result<Option<TrialReport>, StorageError> {
+        data.run_trial(self, group, machine)
+    }
+
     /// Like [`Inspection::try_restore`], with the registered machine of this name. Returns `false` if that
-    /// machine has a database.
+    /// machine has a database. Release 0.1.5 of `raft-service` calls this method and the next one.
     #[doc(hidden)]
     pub fn try_restore(
         &self,
@@ -17,7 +65,7 @@ impl HostOptions {
         machine: &str,
         backup: &Inspection,
     ) -> Result<bool, StorageError> {
-        self.run_trial(group, machine, backup)
+        Ok(self.trial(group, machine, backup)?.is_some())
     }
 
     /// Like [`HostOptions::try_restore`], for a replica of a stopped host.
@@ -27,7 +75,7 @@ impl HostOptions {
         group: &GroupLabel,
         host: &HostDirectory,
     ) -> Result<bool, StorageError> {
-        self.run_trial(group.id, &group.machine, &host.stopped.storage(group.id)?)
+        Ok(self.trial(group.id, &group.machine, host)?.is_some())
     }
 
     fn run_trial(
@@ -35,7 +83,7 @@ impl HostOptions {
         group: GroupId,
         machine: &str,
         data: &dyn Original,
-    ) -> Result<bool, StorageError> {
+    ) -> Result<Option<TrialReport>, StorageError> {
         let refused = |problem: String| StorageError::refused(&data.place(), problem);
         let Some((_, make)) = self.machines.iter().find(|(name, _)| *name == Some(machine)) else {
             return Err(refused(format!(
@@ -45,6 +93,6 @@ impl HostOptions {
         };
         let trial =
             catch("creating the state machine", || Trial::of(make(group))).map_err(refused)?;
-        Ok(trial.run(data)?.is_some())
+        Ok(trial.run(data)?.map(|tried| tried.report))
     }
 }

@@ -4,13 +4,17 @@
 //! effects as in a node. A machine with a database must get no entry and no image, because its database may
 //! be the one that a node uses.
 
+mod report;
+
 use std::any::Any;
 use std::collections::VecDeque;
 use std::io::{self, BufReader, Read};
 use std::sync::Arc;
 
-use raft_core::{Applies, Configuration, Entry, NodeId, SnapshotMeta};
+use raft_core::{Applies, Configuration, Entry, LogIndex, NodeId, SnapshotMeta};
 
+use self::report::ImageChecksum;
+pub use self::report::TrialReport;
 use super::{Applier, Shared};
 use crate::codec::image::STUB_BYTES;
 use crate::codec::shape;
@@ -18,19 +22,28 @@ use crate::panics::catch;
 use crate::replica::bookmark::read_state;
 use crate::replica::intake::Intake;
 use crate::replica::machine::Machine;
+use crate::replica::metrics::Call;
 use crate::replica::program_check::{Acceptance, ProgramCheck};
 use crate::replica::tasks::Tasks;
 use crate::runtime::ThreadRuntime;
 use crate::storage::export::{Original, STEP_BYTES};
 use crate::storage::{Inspection, MemoryStorage, StorageError};
-use crate::{Options, Quoted, StateMachine, with_causes};
+use crate::sync::lock;
+use crate::{Options, Quoted, StateMachine, versions, with_causes};
 
-const HAS_DATABASE: &str = "a trial restore needs a state in memory, but this state is in a database; to \
-                            test the backup, restore it into a spare directory, and start a node there";
+const HAS_DATABASE: &str = "a trial restore needs a state in memory, but this state is in a database, so it \
+                            gets no checksum; to test the backup, restore it into a spare directory, and start \
+                            a node there";
 
 /// A state machine of any type, in its initial state.
 pub(crate) struct Trial {
     machine: Box<dyn Machine>,
+}
+
+/// A state machine with the state of the stored data.
+pub(crate) struct Tried {
+    machine: Box<dyn Any>,
+    pub(crate) report: TrialReport,
 }
 
 impl Inspection {
@@ -44,6 +57,7 @@ impl Inspection {
     ///
     /// The call also compares your program with the one that has written the data, as the start of a node does: see
     /// [`Options::accept_change`]. If a node would only warn, the call logs that warning through `tracing`.
+    /// To notice a change that no response shows, use [`Inspection::trial`].
     ///
     /// ```no_run
     /// # use raft_rsm::{StateMachine, storage::{Inspection, StorageError}};
@@ -60,11 +74,33 @@ impl Inspection {
     /// A machine with a [database](StateMachine::database) is refused, and its
     /// database is neither opened nor changed.
     pub fn try_restore<M: StateMachine>(&self, machine: M) -> Result<M, StorageError> {
-        let restored = self.restore_any(M::service_name(), Trial::of(Box::new(machine)))?;
-        restored.downcast().map(|machine| *machine).map_err(|_| StorageError::Stopped)
+        self.trial(machine).map(|(machine, _)| machine)
     }
 
-    fn restore_any(&self, name: Option<&str>, trial: Trial) -> Result<Box<dyn Any>, StorageError> {
+    /// Like [`Inspection::try_restore`], but also returns a checksum of the restored state. Before an upgrade, call
+    /// this method on one backup in the old and in the new program, and compare the reports. The trial applies only
+    /// the entries after the backup's snapshot, so check that [`TrialReport::commands`] is not 0.
+    ///
+    /// ```no_run
+    /// # use raft_rsm::{StateMachine, storage::{Inspection, StorageError}};
+    /// # fn check<Counter: StateMachine + Default>() -> Result<(), StorageError> {
+    /// let backup = Inspection::of("/backups/monday".as_ref())?;
+    /// let (_, report) = backup.trial(Counter::default())?;
+    /// assert!(report.commands > 0, "the backup has no command to replay");
+    /// println!("entry {}, checksum {:016x}", report.index, report.checksum);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`Inspection::try_restore`]. So a machine with a database gets no checksum.
+    pub fn trial<M: StateMachine>(&self, machine: M) -> Result<(M, TrialReport), StorageError> {
+        let tried = self.restore_any(M::service_name(), Trial::of(Box::new(machine)))?;
+        let machine = tried.machine.downcast().map_err(|_| StorageError::Stopped)?;
+        Ok((*machine, tried.report))
+    }
+
+    fn restore_any(&self, name: Option<&str>, trial: Trial) -> Result<Tried, StorageError> {
         if let Some((label, own)) = self.group.as_ref().zip(name)
             && label.machine != own
         {
@@ -82,14 +118,14 @@ impl Trial {
     }
 
     /// Returns the machine with the state of `data`, or `None` if the machine has a database.
-    pub(crate) fn run(mut self, data: &dyn Original) -> Result<Option<Box<dyn Any>>, StorageError> {
+    pub(crate) fn run(mut self, data: &dyn Original) -> Result<Option<Tried>, StorageError> {
         if self.machine.commits() || self.machine.saved_bookmark().is_some() {
             return Ok(None);
         }
         let refused = |problem: &str| StorageError::refused(&data.place(), problem);
         let mut applier = Applier::without_node(self.machine);
         let (restored, skipped) = shape::skipped_keys(|| applier.try_data(data));
-        let check = restored?;
+        let (check, snapshot_index) = restored?;
         if let Some(keys) = skipped.filter(|_| !check.is_accepted) {
             return Err(refused(&format!(
                 "this program would lose stored values: {keys}; give a renamed field its stored name with \
@@ -97,13 +133,21 @@ impl Trial {
                 check.remedy
             )));
         }
-        applier.try_next_snapshot().map_err(|problem| {
+        let checksum = applier.try_next_snapshot().map_err(|problem| {
             refused(&format!(
                 "this program can read it, but cannot restore its own snapshot of that state: {problem}; \
                  correct the program before a snapshot replaces the log"
             ))
         })?;
-        Ok(Some(applier.machine))
+        let index = applier.applied.index;
+        let report = TrialReport {
+            index,
+            checksum,
+            entries: index.0.saturating_sub(snapshot_index.0),
+            commands: lock(&applier.shared.metrics).timed(Call::Apply).latencies.count(),
+            is_repeatable: applier.image_checksum() == Some(checksum),
+        };
+        Ok(Some(Tried { machine: applier.machine, report }))
     }
 }
 
@@ -121,8 +165,8 @@ impl Applier {
         Applier::new(machine, version, options.divergence_check_entries, shared)
     }
 
-    /// Restores the snapshot, and applies the later entries.
-    fn try_data(&mut self, data: &dyn Original) -> Result<ProgramCheck, StorageError> {
+    /// Restores the snapshot, and applies the later entries. Also returns the snapshot's last index.
+    fn try_data(&mut self, data: &dyn Original) -> Result<(ProgramCheck, LogIndex), StorageError> {
         let refused = |problem: &str| StorageError::refused(&data.place(), problem);
         let unreadable = |problem: String| {
             refused(&format!(
@@ -151,6 +195,7 @@ impl Applier {
             loaded
                 .map_err(|problem| unreadable(format!("the snapshot up to {last}: {problem}")))?;
         }
+        let snapshot_index = self.applied.index;
         // A snapshot from a leader replaces a log that lacks the snapshot's last entry (§7).
         let last = if log.terms.contains(self.applied) { log.terms.last() } else { self.applied };
         while self.applied.index < last.index {
@@ -160,7 +205,7 @@ impl Applier {
                 entries.ok_or_else(|| refused("its log has changed; try a backup of it"))?;
             self.try_entries(entries).map_err(unreadable)?;
         }
-        Ok(check)
+        Ok((check, snapshot_index))
     }
 
     fn try_image(&mut self, meta: SnapshotMeta, image: &mut dyn Read) -> Result<(), String> {
@@ -183,13 +228,31 @@ impl Applier {
         }
     }
 
-    fn try_next_snapshot(&mut self) -> Result<(), String> {
+    /// Takes a snapshot in memory and restores it. Returns the checksum of the machine's part of the image.
+    fn try_next_snapshot(&mut self) -> Result<u64, String> {
         self.replay = None;
         let mut image = Vec::new();
         let written =
             catch("`StateMachine::snapshot`", || self.freeze().write_to(&mut image, true))?;
         written.map_err(|error| with_causes(&error))?.map_err(|reason| reason.to_string())?;
         let (meta, _) = self.position();
-        self.try_image(meta, &mut image.as_slice())
+        self.try_image(meta, &mut image.as_slice())?;
+        // The head of the image depends on the responses, so the checksum leaves it out.
+        let mut rest = image.as_slice();
+        read_state(&mut rest, self.own_version).map_err(|error| with_causes(&error))?;
+        let mut checksum = ImageChecksum::new();
+        checksum.add(rest);
+        Ok(checksum.0)
+    }
+
+    /// Returns the checksum of a new image of the machine, without keeping the image. `None` if the machine fails.
+    fn image_checksum(&self) -> Option<u64> {
+        let mut checksum = ImageChecksum::new();
+        let write = || {
+            let frozen = self.freeze();
+            versions::write_in(frozen.header.version, || frozen.view.write_to(&mut checksum)).0
+        };
+        catch("`StateMachine::snapshot`", write).ok()?.ok()?;
+        Some(checksum.0)
     }
 }
