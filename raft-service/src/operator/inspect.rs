@@ -28,7 +28,8 @@ const CHECK_MORE: &str =
     "to test a state in memory, run `inspect --try-restore` with the service's own program";
 const CHECK_DATABASE: &str = "to test the database, restore a backup, and start a node on it";
 
-const NO_BASELINE: &str = "for the groups of hosts, the trial cannot notice a changed `apply`, or a changed type that still decodes";
+const NO_BASELINE: &str = "for the groups of hosts, the trial does not fail for a changed `apply`, or a changed type that \
+    still decodes; before an upgrade, compare the checksums of both programs: see docs/backups.md#compare-two-programs";
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
@@ -40,6 +41,11 @@ intact, and with --entries that each requested entry that the log holds was prin
 them, and ends with exit code 2 if it cannot. It needs the service's own program, and a state that is in memory. On the data \
 directory of a node, but not on a backup, it also compares this program with the previous one, as a start would. Warnings do not \
 change the exit code. See docs/upgrade-checks.md.
+
+A trial also prints the line \"state\", for a host one for each group. It has the last entry, a checksum of the state, and the \
+numbers of entries and commands that were applied after the snapshot. Before an upgrade, run the old and the new program on one \
+backup, and compare these lines. Without commands, they say nothing about `apply`. A state in a database gets no checksum. See \
+docs/backups.md.
 
 --entries prints the index, the term, the kind, the content and the date of each entry. The service's own program adds \
 the command as JSON, or the reason why it cannot read the command. To undo a command, see docs/backups.md.
@@ -62,7 +68,7 @@ pub(super) struct InspectArgs {
     /// out
     #[arg(long, value_name = "FIRST..LAST", value_parser = indexes)]
     entries: Option<RangeInclusive<u64>>,
-    /// Also restore the data into this program's state machine, in memory
+    /// Also restore the data into this program's state machine, in memory, and print a checksum of the state
     #[arg(long, conflicts_with = "entries")]
     try_restore: bool,
     /// The machine of a host for --try-restore, if the backup names none. --group then gives the id of its group
@@ -184,7 +190,8 @@ fn inspect_set(
             [id.to_string(), check.to_owned(), checked.text().to_owned()]
         };
         let rows = Vec::from_iter(checks.iter().map(row));
-        print_groups(&output::table(["group", "check", "checked"], &rows), machines.is_some())?;
+        let table = output::table(["group", "check", "checked"], &rows);
+        print_groups(&table, &checks, machines.is_some())?;
     }
     let incomplete = may_lack_groups.then(|| format!(
         "the backup in {} is not complete, so it may lack groups; run its command again, or restore a part by naming the groups instead of --all",
@@ -202,8 +209,19 @@ fn inspect_set(
     Err(Failure::environment(incomplete))
 }
 
-pub(super) fn print_groups(table: &str, is_trial: bool) -> Result<(), Failure> {
+pub(super) fn print_groups(
+    table: &str,
+    checks: &[(GroupId, Checked)],
+    is_trial: bool,
+) -> Result<(), Failure> {
     print_line(table.trim_end())?;
+    let line = |(id, checked): &(GroupId, Checked)| {
+        Some(format!("\nstate    group {id}: {}", checked.state_text()?))
+    };
+    let states = String::from_iter(checks.iter().filter_map(line));
+    if !states.is_empty() {
+        print_line(&states)?;
+    }
     tell(&format!("note: {}", if is_trial { NO_BASELINE } else { CHECK_MORE }));
     Ok(())
 }
@@ -252,9 +270,11 @@ pub(super) fn summary_text(found: &Inspection, checked: &Checked) -> String {
     lines.push(format!("check    {}", if found.damage.is_some() { "damaged" } else { "intact" }));
     let advice = if found.database.is_empty() { CHECK_MORE } else { CHECK_DATABASE };
     lines.push(match *checked == Checked::Bytes && found.damage.is_none() {
-        true => format!("checked  {}; {advice}\n", checked.text()),
-        false => format!("checked  {}\n", checked.text()),
+        true => format!("checked  {}; {advice}", checked.text()),
+        false => format!("checked  {}", checked.text()),
     });
+    lines.extend(checked.state_text().map(|state| format!("state    {state}")));
+    lines.push(String::new());
     let row = |DataFile { path, bytes, last, .. }: &DataFile| {
         [
             path.display().to_string(),

@@ -66,7 +66,7 @@ pub(super) fn inspect(
     let all = || labels.iter().copied().zip(&replicas);
     let try_restore = |(label, replica): (&GroupLabel, &StoredReplica)| {
         let machines = machines.filter(|_| replica.damage.is_none());
-        let trial = machines.map(|it| it.try_restore_replica(label, host));
+        let trial = machines.map(|it| it.trial(label.id, &label.machine, host));
         (label.id, trial.map_or(Checked::Bytes, Checked::after))
     };
     let checks = Vec::from_iter(all().map(try_restore));
@@ -100,7 +100,7 @@ pub(super) fn inspect(
             let count = counted(host.groups.len(), "replica");
             let text =
                 format!("host {node} of cluster {cluster}, {count}\n\n{}", table(heading, &rows));
-            print_groups(&text, machines.is_some())?;
+            print_groups(&text, &checks, machines.is_some())?;
         }
     }
     let mut damaged = all().filter_map(|(label, it)| Some((label.id, it.damage.as_ref()?)));

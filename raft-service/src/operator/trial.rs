@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use raft_dashboard::hosts::counted;
 use raft_rsm::host::{GroupId, HostOptions};
 use raft_rsm::raft_core::Entry;
-use raft_rsm::storage::{Inspection, StorageError, entry_json};
+use raft_rsm::storage::{Inspection, StorageError, TrialReport, entry_json};
 use raft_rsm::{Cluster, ClusterId, NodeId, StateMachine, with_causes};
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ pub(super) const NO_MACHINE: &str = "--try-restore needs the state machine, whic
 const HAS_DATABASE: &str = "a trial restore needs a state in memory; to test the backup of a group with a \
                             database, restore it under a spare id";
 
-type TryRestore = Box<dyn FnOnce(&Inspection) -> Result<(), StorageError> + Send>;
+type TryRestore = Box<dyn FnOnce(&Inspection) -> Result<TrialReport, StorageError> + Send>;
 
 /// The state machines of a program.
 pub(crate) enum Machines {
@@ -37,7 +37,9 @@ pub(crate) enum Machines {
 
 impl Machines {
     pub(crate) fn of_node<M: StateMachine>(make: impl FnOnce() -> M + Send + 'static) -> Machines {
-        Machines::of_type::<M>(Some(Box::new(|found| found.try_restore(make()).map(drop))))
+        Machines::of_type::<M>(Some(Box::new(|found| {
+            found.trial(make()).map(|(_, report)| report)
+        })))
     }
 
     pub(crate) fn of_type<M: StateMachine>(restore: Option<TryRestore>) -> Machines {
@@ -71,7 +73,7 @@ impl Machines {
         match self {
             Machines::OfNode { restore: None, .. } => Checked::Failed(NO_MACHINE.to_owned()),
             Machines::OfNode { restore: Some(restore), .. } => {
-                Checked::after(restore(found).map(|()| true))
+                Checked::after(restore(found).map(Some))
             }
             Machines::OfHost(host) => try_group(&host, found, named),
         }
@@ -99,7 +101,7 @@ pub(super) fn try_group(
     named: Option<(GroupId, &str)>,
 ) -> Checked {
     match named.or(found.group.as_ref().map(|label| (label.id, &*label.machine))) {
-        Some((group, machine)) => Checked::after(host.try_restore(group, machine, found)),
+        Some((group, machine)) => Checked::after(host.trial(group, machine, found)),
         None => Checked::Failed(
             "the backup names no group; add --group ID and --machine NAME".to_owned(),
         ),
@@ -114,7 +116,7 @@ pub(crate) enum Checked {
     /// The state machine has read the database in a new backup.
     Database,
     /// A trial restore has succeeded.
-    Restored,
+    Restored(TrialReport),
     /// A trial restore has left the group out, because its machine has a database.
     Skipped,
     /// A trial restore has failed, or was refused.
@@ -122,11 +124,11 @@ pub(crate) enum Checked {
 }
 
 impl Checked {
-    /// `trial` holds `false` if the machine has a database.
-    pub(super) fn after(trial: Result<bool, StorageError>) -> Checked {
+    /// `trial` holds `None` if the machine has a database.
+    pub(super) fn after(trial: Result<Option<TrialReport>, StorageError>) -> Checked {
         match trial {
-            Ok(true) => Checked::Restored,
-            Ok(false) => Checked::Skipped,
+            Ok(Some(report)) => Checked::Restored(report),
+            Ok(None) => Checked::Skipped,
             Err(error) => Checked::Failed(with_causes(&error)),
         }
     }
@@ -135,26 +137,43 @@ impl Checked {
         match self {
             Checked::Bytes => "only the bytes",
             Checked::Database => "the bytes, and the state machine has read the database",
-            Checked::Restored => "the bytes, and a trial restore has succeeded",
+            Checked::Restored(_) => "the bytes, and a trial restore has succeeded",
             Checked::Skipped => "only the bytes, because the machine has a database",
             Checked::Failed(_) => "only the bytes, because the trial restore has FAILED",
         }
     }
 
-    /// Adds the fields `checked` and `restore_error` to a JSON object.
+    /// Describes the state that a trial has reached. Users compare this text between two programs, so it must
+    /// depend only on the data and on the machine.
+    pub(super) fn state_text(&self) -> Option<String> {
+        match self {
+            Checked::Bytes | Checked::Database => None,
+            Checked::Restored(report) => Some(report_text(report)),
+            Checked::Skipped => Some("no checksum, because the machine has a database".to_owned()),
+            Checked::Failed(_) => Some("no checksum, because the trial has FAILED".to_owned()),
+        }
+    }
+
+    /// Adds the fields `checked`, `restore_error` and `state` to a JSON object.
     pub(super) fn add_to(&self, mut object: Value) -> Value {
         object["checked"] = match self {
             Checked::Bytes | Checked::Skipped | Checked::Failed(_) => json!(["bytes"]),
             Checked::Database => json!(["bytes", "database"]),
-            Checked::Restored => json!(["bytes", "restore"]),
+            Checked::Restored(_) => json!(["bytes", "restore"]),
         };
         object["restore_error"] = json!(self.error());
+        object["state"] = match self {
+            Checked::Bytes | Checked::Database | Checked::Skipped | Checked::Failed(_) => {
+                Value::Null
+            }
+            Checked::Restored(report) => report_json(report),
+        };
         object
     }
 
     fn error(&self) -> Option<&str> {
         match self {
-            Checked::Bytes | Checked::Database | Checked::Restored => None,
+            Checked::Bytes | Checked::Database | Checked::Restored(_) => None,
             Checked::Skipped => Some(HAS_DATABASE),
             Checked::Failed(problem) => Some(problem),
         }
@@ -163,6 +182,31 @@ impl Checked {
     pub(super) fn outcome(&self) -> Result<(), Failure> {
         self.error().map_or(Ok(()), |problem| Err(Failure::environment(problem)))
     }
+}
+
+fn report_text(report: &TrialReport) -> String {
+    let TrialReport { index, checksum, entries, commands, is_repeatable, .. } = *report;
+    let mut text = format!(
+        "entry {index}, checksum {checksum:016x}, entries applied {entries}, commands applied {commands}"
+    );
+    if commands == 0 {
+        text += "; `apply` is NOT TESTED";
+    }
+    if !is_repeatable {
+        text += "; the image is NOT REPEATABLE, as with a `HashMap`";
+    }
+    text
+}
+
+fn report_json(report: &TrialReport) -> Value {
+    json!({
+        "index": report.index.0,
+        // JavaScript's numbers cannot hold 64 bits.
+        "checksum": format!("{:016x}", report.checksum),
+        "entries": report.entries,
+        "commands": report.commands,
+        "is_repeatable": report.is_repeatable,
+    })
 }
 
 /// Fails if the trial of any group has failed, or if all groups were left out.
@@ -184,7 +228,7 @@ pub(super) fn outcome_of_groups(groups: &[(GroupId, Checked)]) -> Result<(), Fai
 #[test]
 fn trial_of_groups_fails_if_one_fails_or_none_is_tried() {
     let outcome = |first, second| outcome_of_groups(&[(GroupId(1), first), (GroupId(2), second)]);
-    assert!(outcome(Checked::Skipped, Checked::Restored).is_ok());
+    assert!(outcome(Checked::Skipped, Checked::Bytes).is_ok());
     assert!(outcome(Checked::Skipped, Checked::Skipped).is_err());
-    assert!(outcome(Checked::Restored, Checked::Failed(String::new())).is_err());
+    assert!(outcome(Checked::Bytes, Checked::Failed(String::new())).is_err());
 }
