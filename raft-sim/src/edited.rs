@@ -23,6 +23,12 @@ pub(crate) struct Conduct {
     pub(crate) is_changed: bool,
     /// Whether the node's latest state is wrong.
     pub(crate) is_wrong: bool,
+    /// Whether the node has ever run the changed program.
+    has_run_changed: bool,
+    /// Whether the node has restored a wrong state although it had only ever run the previous program.
+    pub(crate) has_taken_wrong_state: bool,
+    /// Whether the changed program has restored a state in which the previous one had applied the affected command.
+    pub(crate) has_taken_old_state: bool,
     /// The number of queries that a wrong state has answered.
     pub(crate) wrong_answers: u64,
     /// The number of images of a wrong state, for snapshots and for databases.
@@ -38,13 +44,17 @@ impl Installation {
     }
 
     pub(crate) fn machine(&self) -> Edited {
-        Edited { is_changed: self.lock().is_changed, is_wrong: false, installation: self.clone() }
+        let is_changed = self.lock().is_changed;
+        self.lock().has_run_changed |= is_changed;
+        Edited { is_changed, is_wrong: false, has_old_response: false, installation: self.clone() }
     }
 }
 
 pub(crate) struct Edited {
     is_changed: bool,
     is_wrong: bool,
+    /// Whether the previous program has applied the affected command.
+    has_old_response: bool,
     installation: Installation,
 }
 
@@ -67,6 +77,7 @@ impl StateMachine for Edited {
     fn apply(&mut self, _: &Context, command: Command) -> bool {
         let differs = self.is_changed && command == Command::Affected;
         self.is_wrong |= differs;
+        self.has_old_response |= !self.is_changed && command == Command::Affected;
         self.installation.lock().is_wrong = self.is_wrong;
         differs
     }
@@ -78,12 +89,17 @@ impl StateMachine for Edited {
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
         self.installation.lock().wrong_images += u64::from(self.is_wrong);
-        raft_rsm::checked_snapshot_of(&self.is_wrong)
+        raft_rsm::checked_snapshot_of(&(self.is_wrong, self.has_old_response))
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.is_wrong, image)?;
-        self.installation.lock().is_wrong = self.is_wrong;
+        let mut state = (false, false);
+        raft_rsm::restore_into(&mut state, image)?;
+        (self.is_wrong, self.has_old_response) = state;
+        let mut conduct = self.installation.lock();
+        conduct.is_wrong = self.is_wrong;
+        conduct.has_taken_wrong_state |= self.is_wrong && !conduct.has_run_changed;
+        conduct.has_taken_old_state |= self.has_old_response && self.is_changed;
         Ok(())
     }
 }

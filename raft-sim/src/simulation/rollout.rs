@@ -4,8 +4,10 @@
 //! *rollout* is a separate run with the machine [`Edited`]. It takes its settings and faults from the seed's plan.
 //!
 //! - `checker.rs`: what a node with a wrong state must not do.
+//! - `unfinished.rs`: wrong majorities and accepted changes.
 
 mod checker;
+mod unfinished;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,9 +16,10 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join, join3, select};
-use raft_rsm::{Client, ClientOptions, Consistency, NodeId, Status};
+use raft_rsm::{Client, ClientOptions, Consistency, NodeId, Options, Status};
 
 use self::checker::{CHANGED_MACHINES, Guard, Phase};
+use self::unfinished::VALUE_EXPIRES;
 use super::story::catch_up;
 use super::{Failure, OVERTIME_MAX, RECOVERED_WITHIN, Run};
 use crate::checkers::{
@@ -35,7 +38,7 @@ use crate::report::Report;
 use crate::workload::Factory;
 
 /// The share of the runs that are followed by a rollout.
-const SHARE: f64 = 0.3;
+const SHARE: f64 = 0.4;
 
 /// How long the faults last, both before and during the change.
 pub(super) const FAULTS_LAST: Duration = Duration::from_secs(6);
@@ -58,7 +61,23 @@ enum Kind {
     /// One node gets the change after the affected command, so its replay differs.
     ReplayOfOne,
     ReplayOfAll,
+    /// Several nodes get the change before the affected command, but not all voters.
+    Unfinished,
+    /// The nodes get the change in turn, and the operator has accepted it.
+    Accepted,
 }
+
+/// Each of these is drawn equally often.
+const KINDS: [Kind; 8] = [
+    Kind::Outvoted,
+    Kind::Outvoted,
+    Kind::ReplayOfOne,
+    Kind::ReplayOfAll,
+    Kind::Unfinished,
+    Kind::Unfinished,
+    Kind::Unfinished,
+    Kind::Accepted,
+];
 
 pub(super) struct Rollout {
     kind: Kind,
@@ -70,8 +89,7 @@ pub(super) struct Rollout {
 impl Rollout {
     pub(super) fn draw(seed: u64, faults: &Faults) -> Option<Rollout> {
         let mut random = Random::new(seed).fork("rollout");
-        let kind =
-            *random.choose(&[Kind::Outvoted, Kind::Outvoted, Kind::ReplayOfOne, Kind::ReplayOfAll]);
+        let kind = *random.choose(&KINDS);
         (faults.kills && random.chance(SHARE)).then_some(Rollout { kind, random, plant: |_, _| () })
     }
 
@@ -118,8 +136,14 @@ impl Rollout {
             .map(|trace| -> TraceTo { Arc::new(move |line| trace(&format!("rollout: {line}"))) });
         let run = Run::new(&plan, checkers, program(Installation::default()), trace, None);
         let cluster = run.cluster.clone();
+        // With the default interval, no comparison stops a node, and only the status shows a difference.
+        let has_default_interval = self.kind == Kind::Unfinished && self.random.chance(0.5);
         for id in cluster.ids() {
             cluster.set_program(id, program(guard.installation(id)));
+            if has_default_interval {
+                let default = Options::new(id).divergence_check_entries;
+                cluster.set_up(id, |setup| setup.options.divergence_check_entries = default);
+            }
         }
         cluster.draw_databases();
         cluster.draw_own_storages();
@@ -132,9 +156,10 @@ impl Rollout {
             nemesis.restore_old_copies(self.random.fork("old copies"), FAULTS_LAST);
         }
         let client = Cluster::of(cluster.clone()).client(0, ClientOptions::default());
+        let pause = if self.kind == Kind::Accepted { VALUE_EXPIRES } else { Duration::ZERO };
         let story = Story { rollout: self, cluster, nemesis, client, guard: guard.clone() };
         let story = story.run(plan.faults.clone(), later, Arc::clone(&run.recorder));
-        run.drive(story.boxed(), OVERTIME_MAX, &|| "a command gets no answer".to_owned());
+        run.drive(story.boxed(), OVERTIME_MAX + pause, &|| "a command gets no answer".to_owned());
         run.end(&plan, None, BTreeMap::new())
     }
 }
@@ -182,7 +207,11 @@ impl Story {
             (2, Kind::Outvoted) => Kind::ReplayOfAll,
             (_, kind) => kind,
         };
+        faults.retain_mut(|planned| fit_to_promise(&mut planned.fault, kind));
+        let voters = Vec::from_iter(configuration.voters().iter().map(|it| it.id));
         let changed = match kind {
+            Kind::Unfinished => return self.take_back_unfinished(&voters, &members, &faults).await,
+            Kind::Accepted => return self.accept_change(&voters, &members, &faults).await,
             Kind::Outvoted => self.outvote(one, &members).await?,
             Kind::ReplayOfOne => self.change_after_command(&[one]).await,
             Kind::ReplayOfAll => self.change_after_command(&members).await,
@@ -191,7 +220,6 @@ impl Story {
             return Ok(());
         }
         emit(&self.cluster, format!("{kind:?}, {changed:?}"));
-        faults.retain_mut(|planned| fit_to_promise(&mut planned.fault, kind));
         self.query_each_node();
         let end = self.cluster.now() + FAULTS_LAST;
         let faults = self.nemesis.schedule(&faults, end);
@@ -349,7 +377,7 @@ impl Story {
 /// it, makes no check. The checksums in that file are not synced, so a power loss becomes a kill for a replay.
 fn fit_to_promise(fault: &mut Fault, kind: Kind) -> bool {
     if let Fault::Crash { crash, .. } | Fault::CrashAll { crash, .. } = fault
-        && kind != Kind::Outvoted
+        && matches!(kind, Kind::ReplayOfOne | Kind::ReplayOfAll)
     {
         *crash = Crash::Killed;
     }

@@ -8,7 +8,7 @@ use raft_rsm::raft_core::Role;
 use raft_rsm::{NodeId, StopReason};
 
 use crate::checkers::{Checker, StateMachineSafety, View};
-use crate::edited::Installation;
+use crate::edited::{Conduct, Installation};
 use crate::event::Event;
 use crate::network::is_state_checksum;
 
@@ -24,6 +24,16 @@ pub(super) enum Phase {
     Outvoted { commits: bool },
     /// The changed nodes have confirmed checksums of the affected command.
     Replay,
+    /// A voter keeps the previous program. The changed nodes may be the majority, and outvote it.
+    Unfinished,
+    /// The changed nodes have a value that accepts the change.
+    Accepted,
+}
+
+#[derive(Copy, Clone)]
+enum Stop {
+    Outvoted,
+    Refused,
 }
 
 /// The checker of a rollout. All clones share their state.
@@ -66,12 +76,40 @@ impl Guard {
         self.lock().counts.clone()
     }
 
-    /// Counts a stop under `name`, and returns whether a wrong state justifies it.
-    fn justifies_stop(&self, id: NodeId, name: &str) -> bool {
+    /// Returns whether a snapshot has given any node the state that the other program computes.
+    pub(super) fn have_states_mixed(&self) -> bool {
+        self.any_conduct(|it| it.has_taken_wrong_state || it.has_taken_old_state)
+    }
+
+    /// Returns whether a snapshot has carried the wrong state to an old node.
+    pub(super) fn has_spread(&self) -> bool {
+        self.any_conduct(|it| it.has_taken_wrong_state)
+    }
+
+    pub(super) fn any_conduct(&self, matches: fn(&Conduct) -> bool) -> bool {
+        self.lock().nodes.values().any(|node| matches(&node.installation.lock()))
+    }
+
+    /// Counts a stop, and returns whether a changed program justifies it.
+    fn justifies_stop(&self, id: NodeId, stop: Stop) -> bool {
+        self.count(match stop {
+            Stop::Outvoted => "stops of outvoted nodes",
+            Stop::Refused => "refused replays",
+        });
+        let phase = self.lock().phase;
+        let has_spread = self.has_spread();
         let installation = self.installation(id);
-        self.count(name);
         let conduct = installation.lock();
-        conduct.is_wrong || conduct.wrong_images > 0
+        match (phase, stop) {
+            (Phase::Unfinished, Stop::Outvoted) => true,
+            // A voter with the previous program has then confirmed the checksum of a wrong state.
+            (Phase::Unfinished, Stop::Refused) => has_spread,
+            (Phase::Accepted, Stop::Outvoted) => has_spread && !conduct.is_changed,
+            (Phase::Accepted, Stop::Refused) => false,
+            (Phase::Unchanged | Phase::Unnoticed | Phase::Outvoted { .. } | Phase::Replay, _) => {
+                conduct.is_wrong || conduct.wrong_images > 0
+            }
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -83,7 +121,9 @@ impl Node {
     /// Returns the forbidden use of its wrong state, if the node has made any.
     fn offence(&self, id: NodeId, phase: Phase, view: &View, event: &Event) -> Option<&str> {
         let (may_store, may_lead) = match phase {
-            Phase::Unchanged | Phase::Unnoticed => return None,
+            Phase::Unchanged | Phase::Unnoticed | Phase::Unfinished | Phase::Accepted => {
+                return None;
+            }
             Phase::Outvoted { commits } => (commits, false),
             // The node may win an election before its replay reaches the recorded checksum.
             Phase::Replay => (false, true),
@@ -113,10 +153,10 @@ impl Checker for Guard {
         }
         let is_unexpected_stop = match event {
             Event::Stopped { node, reason: StopReason::Diverged { .. }, .. } => {
-                !self.justifies_stop(*node, "stops of outvoted nodes")
+                !self.justifies_stop(*node, Stop::Outvoted)
             }
             Event::Stopped { node, reason: StopReason::Unreadable { .. }, was_asked: false } => {
-                !self.justifies_stop(*node, "refused replays")
+                !self.justifies_stop(*node, Stop::Refused)
             }
             other => matches!(other, Event::Stopped { .. } | Event::NotStarted { .. }),
         };

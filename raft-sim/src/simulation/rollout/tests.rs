@@ -54,3 +54,69 @@ fn checker_reports_outvoted_node_that_comes_back() {
 fn checker_reports_changed_replay_without_a_baseline() {
     assert_caught(Kind::ReplayOfAll, lose_baseline);
 }
+
+/// Runs seeds until each of these events has been counted.
+fn assert_counted(kind: Kind, names: &[&str]) {
+    let mut missing = names.to_vec();
+    assert!((0..100).any(|seed| {
+        let counts = run(seed, kind, |_, _| ()).unwrap();
+        missing.retain(|name| !counts.contains_key(*name));
+        missing.is_empty()
+    }));
+}
+
+#[test]
+fn previous_machine_returns_after_a_wrong_majority() {
+    let names = [
+        "wrong majorities",
+        "restarts of old nodes during a rollout",
+        "stops of outvoted nodes",
+        "unfinished rollouts that were taken back",
+    ];
+    assert_counted(Kind::Unfinished, &names);
+}
+
+#[test]
+fn accepted_change_is_finished_or_taken_back() {
+    assert_counted(Kind::Accepted, &["accepted changes", "accepted changes that were taken back"]);
+}
+
+#[test]
+fn checker_reports_a_minority_that_is_not_listed() {
+    let problem = (0..50).find_map(|seed| run(seed, Kind::Unfinished, switch_checks_off).err());
+    assert!(problem.unwrap().contains("does not list"));
+}
+
+#[test]
+fn checker_reports_a_change_that_is_not_accepted() {
+    let forget_value: Plant =
+        |cluster, id| cluster.set_up(id, |setup| setup.options.accept_change = None);
+    let problem = (0..50).find_map(|seed| run(seed, Kind::Accepted, forget_value).err());
+    assert!(problem.unwrap().contains("has stopped"));
+}
+
+#[test]
+#[ignore]
+fn sweep() {
+    let var = |name| std::env::var(name).unwrap();
+    let kind = if var("KIND") == "u" { Kind::Unfinished } else { Kind::Accepted };
+    let mut all = BTreeMap::<String, u64>::new();
+    for seed in var("FROM").parse::<u64>().unwrap()..var("TO").parse().unwrap() {
+        let bounds = Bounds::default();
+        let plan = Plan::draw(seed, &bounds).unwrap();
+        let guard = Guard::default();
+        let rollout = Rollout { kind, random: Random::new(seed), plant: |_, _| () };
+        let trace =
+            std::env::var("TRACE").ok().map(|_| -> TraceTo { Arc::new(|line| println!("{line}")) });
+        if let Err(failure) = rollout.run(&plan, &bounds.faults, &guard, trace) {
+            println!(
+                "FAIL {seed} {}",
+                failure.to_string().replace('\n', " ").chars().take(330).collect::<String>()
+            );
+        }
+        for (name, count) in guard.counts() {
+            *all.entry(name).or_default() += count;
+        }
+    }
+    println!("{all:#?}");
+}
