@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Storage;
 use super::data_dir::{IDENTITY, read_identity};
-use super::fs::{FileSystem, create_empty, read_up_to};
+use super::fs::{FileSystem, create_anew, read_file};
 use crate::codec::shape::{CommandShapes, StateShapes};
 use crate::sync::lock;
 
@@ -84,7 +84,7 @@ impl Baseline {
     /// Returns `None` if the file in `dir` is missing or damaged. The call blocks.
     pub(crate) fn read(fs: &dyn FileSystem, dir: &Path) -> Option<Baseline> {
         let path = dir.join(BASELINE);
-        let read = read_file(fs, &path)
+        let read = read_file(fs, &path, FILE_BYTES_MAX)
             .and_then(|bytes| Baseline::decode(&bytes).ok_or(io::ErrorKind::InvalidData.into()));
         if let Err(error) = &read
             && error.kind() != io::ErrorKind::NotFound
@@ -107,14 +107,6 @@ impl Baseline {
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
         Ok(bytes)
     }
-}
-
-fn read_file(fs: &dyn FileSystem, path: &Path) -> io::Result<Vec<u8>> {
-    let file = fs.open(path)?;
-    let len = usize::try_from(file.len_bytes()?.min(FILE_BYTES_MAX)).map_err(io::Error::other)?;
-    let mut bytes = vec![0; len];
-    read_up_to(&*file, &mut bytes, 0)?;
-    Ok(bytes)
 }
 
 /// The baseline of a running node. At most one write is in progress, and only the newest content waits for it.
@@ -186,7 +178,7 @@ impl BaselineFile {
 
     fn write(&self, baseline: &Baseline, syncs: bool) -> io::Result<()> {
         let temporary = self.dir.join(TEMPORARY);
-        let file = create_empty(&*self.fs, &temporary)?;
+        let file = create_anew(&*self.fs, &temporary)?;
         file.write_at(&baseline.encode()?, 0)?;
         if syncs {
             file.sync()?;
@@ -271,6 +263,37 @@ mod tests {
             assert_eq!(Baseline::decode(&changed), None);
             assert_eq!(Baseline::decode(&bytes[..at]), None);
         }
+    }
+
+    fn file_with(dir: &Path, baseline: Baseline) -> BaselineFile {
+        let file = BaselineFile::new(Arc::new(StdFileSystem), dir.to_owned());
+        file.queue(Box::new(baseline));
+        file.write_queued();
+        file
+    }
+
+    #[test]
+    fn baseline_without_write_access_is_read_and_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = file_with(dir.path(), of(6));
+        let path = dir.path().join(BASELINE);
+        let mut permissions = path.metadata().unwrap().permissions();
+        permissions.set_readonly(true);
+        std::fs::set_permissions(&path, permissions).unwrap();
+        assert_eq!(file.read(Incarnation(6)), Some(of(6)));
+        // Root may open any file for writing, so the test also looks at the access that the reader gets.
+        assert!(StdFileSystem.open_to_read(&path).unwrap().write_at(b"x", 0).is_err());
+        if cfg!(unix) {
+            assert_eq!(file_with(dir.path(), of(7)).read(Incarnation(7)), Some(of(7)));
+        }
+    }
+
+    #[test]
+    fn unwritable_temporary_file_does_not_block_a_write() {
+        let dir = tempfile::tempdir().unwrap();
+        // Even root cannot open a folder for writing.
+        std::fs::create_dir(dir.path().join(TEMPORARY)).unwrap();
+        assert_eq!(file_with(dir.path(), of(7)).read(Incarnation(7)), Some(of(7)));
     }
 
     #[test]

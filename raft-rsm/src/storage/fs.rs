@@ -43,6 +43,12 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// [`io::ErrorKind::NotFound`], and any other error of the operating system.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
+    /// Like [`FileSystem::open`], but may succeed for a file that this process cannot write.
+    #[doc(hidden)]
+    fn open_to_read(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.open(path)
+    }
+
     /// Renames a file within its directory. The file replaces any other file with the new name. After a
     /// crash, the new name may still refer to the replaced file, unless [`FileSystem::sync_dir`] has
     /// completed since the rename.
@@ -180,6 +186,27 @@ pub(crate) fn read_up_to(file: &dyn File, data: &mut [u8], offset: u64) -> io::R
     Ok(done)
 }
 
+/// Reads a file that this process may be unable to write. Returns at most its first `bytes_max` bytes.
+pub(crate) fn read_file(fs: &dyn FileSystem, path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let file = fs.open_to_read(path)?;
+    let len = usize::try_from(file.len_bytes()?.min(bytes_max)).map_err(io::Error::other)?;
+    let mut bytes = vec![0; len];
+    read_up_to(&*file, &mut bytes, 0)?;
+    Ok(bytes)
+}
+
+/// Creates a file in the place of anything with that name. Unlike [`create_empty`], this also works if the old
+/// file belongs to another user.
+pub(crate) fn create_anew(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
+    match fs.create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            fs.remove(path).or_else(|error| fs.remove_all(path).map_err(|_| error))?;
+            fs.create(path)
+        }
+        created => created,
+    }
+}
+
 /// Creates a file, or empties the file that a failed attempt has left.
 pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
     match fs.create(path) {
@@ -248,6 +275,10 @@ impl FileSystem for StdFileSystem {
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let file = open_for_writing(path, &mut fs::OpenOptions::new())?;
         Ok(StdFile::shared(unlinked::protect(file, path)?))
+    }
+
+    fn open_to_read(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        wait_for_descriptor(path, || ReadOnly.open(path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
