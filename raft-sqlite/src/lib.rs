@@ -59,6 +59,7 @@
 // | `migrations.rs` | runs the migrations, and checks them at the start |
 // | `trial.rs` | tries the pending migrations on the real data |
 // | `mistakes.rs` | finds the mistakes in a migration that an empty database hides |
+// | `triggers.rs` | decides whether commands can avoid a refused function in a trigger |
 // | `bookmark.rs` | the table in which the node stores its bookmark |
 // | `views.rs` | the connections that read |
 // | `image.rs` | the formats of a snapshot |
@@ -103,6 +104,7 @@ mod shrink;
 mod store;
 mod tokens;
 mod trial;
+mod triggers;
 mod upkeep;
 mod views;
 mod wal;

@@ -6,11 +6,11 @@ use rusqlite::Connection;
 
 use crate::guard::SHADOW_TRIGGER;
 use crate::migrations::{self, program, refusals};
-use crate::outline::text_at;
 use crate::schema::Schema;
-use crate::tokens::{Token, calls, statements, tokens, tokens_with_ends};
+use crate::tokens::{Token, tokens};
+use crate::triggers::unavoidable_refusals;
 use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, functions, quoted};
+use crate::{SqlError, SqlMachine, quoted};
 
 /// Checks the migrations of `M` for mistakes that do not depend on your data. Call it in a unit test:
 ///
@@ -88,8 +88,17 @@ pub(crate) fn in_writes(writer: &Writer) -> Result<Vec<String>, SqlError> {
 /// Why a write to a table can fail.
 pub(crate) struct WriteMistake {
     pub(crate) text: String,
-    /// Whether the write fails whatever its values are. A refused function fails only if a command reaches it.
-    pub(crate) is_certain: bool,
+    pub(crate) cause: Cause,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The write cannot be prepared.
+    Unprepared,
+    /// A trigger calls a refused function for every ordinary write.
+    UnavoidableCall,
+    /// The write fails only if its values lead to a refused function.
+    AvoidableCall,
 }
 
 /// The program of a write includes its triggers and defaults. The insert has values for the columns `given`.
@@ -103,7 +112,9 @@ pub(crate) fn in_writes_to(
     if schema.virtual_tables.contains(table) {
         let has_trigger = schema.with_shadow_trigger.contains(table);
         let text = format!("a write to {table} fails: {SHADOW_TRIGGER}");
-        return Ok(Vec::from_iter(has_trigger.then_some(WriteMistake { text, is_certain: true })));
+        return Ok(Vec::from_iter(
+            has_trigger.then_some(WriteMistake { text, cause: Cause::Unprepared }),
+        ));
     }
     let name = quoted(table);
     let mut columns = columns(connection, table)?;
@@ -118,61 +129,29 @@ pub(crate) fn in_writes_to(
         ("an update of", format!("UPDATE {name} SET {sets}")),
         ("a deletion from", format!("DELETE FROM {name}")),
     ];
-    let triggers = triggers(connection, table)?;
     let mistake = |(write, sql): (&str, String)| {
-        let (problem, is_certain) =
-            match writer.as_command(schema, || Ok(program(connection, &sql)?)) {
-                Ok(steps) => {
-                    let possible = refusals(&steps, &[]);
-                    let unavoidable = unavoidable_refusals(&triggers, tokens(&sql).next()?.word()?);
-                    let certain = possible.iter().find(|it| unavoidable.contains(it));
-                    (certain.or(possible.first())?.clone(), certain.is_some())
+        let (problem, cause) = match writer.as_command(schema, || Ok(program(connection, &sql)?)) {
+            Ok(steps) => {
+                let possible = refusals(&steps, &[]);
+                let first = possible.first()?;
+                let event = tokens(&sql).next()?.word()?;
+                let unavoidable =
+                    unavoidable_refusals(connection, table, event).unwrap_or_default();
+                match possible.iter().find(|it| unavoidable.contains(it)) {
+                    Some(problem) => (problem.clone(), Cause::UnavoidableCall),
+                    None => (first.clone(), Cause::AvoidableCall),
                 }
-                Err(error) => (error.message, true),
-            };
-        Some(WriteMistake { text: format!("{write} {table} can fail: {problem}"), is_certain })
+            }
+            Err(error) => (error.message, Cause::Unprepared),
+        };
+        Some(WriteMistake { text: format!("{write} {table} can fail: {problem}"), cause })
     };
     Ok(writes.into_iter().filter_map(mistake).collect())
 }
 
-/// The keywords and functions with which a statement can skip a call.
-const CONDITIONS: &[&str] = &[
-    "WHERE", "CASE", "FROM", "HAVING", "LIMIT", "CONFLICT", "AND", "OR", "IN", "EXISTS", "IF",
-    "IIF", "IFNULL", "COALESCE",
-];
-
-/// Returns the errors of the refused functions that the `triggers` of one table call without any condition.
-/// `event` is the first keyword of the write.
-fn unavoidable_refusals(triggers: &[String], event: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    for sql in triggers {
-        let all = Vec::from_iter(tokens(sql));
-        // `RAISE(IGNORE)` also skips the other triggers.
-        if calls(&all).any(|(_, arguments)| matches!(arguments, [it] if it.is_keyword("IGNORE"))) {
-            return Vec::new();
-        }
-        let Some((_, end)) = tokens_with_ends(sql).find(|(it, _)| it.is_keyword("BEGIN")) else {
-            continue;
-        };
-        let (head, body) = sql.split_at(end);
-        let has = |sql: &str, words: &[&str]| tokens(sql).any(|it| it.is_among(words));
-        if !has(head, &[event]) || has(head, &["WHEN", "OF"]) {
-            continue;
-        }
-        for statement in statements(body).filter(|it| !has(it, CONDITIONS)) {
-            let words = Vec::from_iter(tokens(statement));
-            found.extend(calls(&words).filter_map(|(name, _)| {
-                functions::refusal(&name.name()?.to_ascii_lowercase(), false)
-            }));
-        }
-    }
-    found
-}
-
-fn triggers(connection: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
-    let select =
-        "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE";
-    connection.prepare(select)?.query_map([table], |row| text_at(row, 0))?.collect()
+/// Returns the tables and views that have a trigger.
+pub(crate) fn with_triggers(connection: &Connection) -> rusqlite::Result<Vec<String>> {
+    texts(connection, "SELECT DISTINCT lower(tbl_name) FROM sqlite_schema WHERE type = 'trigger'")
 }
 
 /// Returns the quoted names of the columns that a write can set.

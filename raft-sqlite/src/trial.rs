@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use crate::guard::Clock;
-use crate::mistakes::{columns, in_writes_to, tables};
+use crate::mistakes::{Cause, columns, in_writes_to, tables, with_triggers};
 use crate::schema::Schema;
 use crate::store::Store;
 use crate::writer::Writer;
@@ -31,12 +31,16 @@ pub(crate) fn run<M: SqlMachine>(
 ) -> io::Result<Result<(), String>> {
     let migrate = |writer: &mut Writer| {
         let sound = if is_upgrade { writable(writer)? } else { Vec::new() };
+        let known = if is_upgrade { Some(failing_triggers(writer)?) } else { None };
         for version in writer.version()? + 1..=target {
             if !migrations::run::<M>(writer, clock, version)? {
                 return Err(migrations::failed(version, SqlError::new("it needs the date")));
             }
         }
-        check_writes(writer, &sound).map_err(|error| migrations::failed(target, error))
+        known
+            .map_or(Ok(()), |known| check_triggers(writer, &known))
+            .and_then(|()| check_writes(writer, &sound))
+            .map_err(|error| migrations::failed(target, error))
     };
     let checksum = migrations::checksum_of_all::<M>().to_le_bytes();
     let marker = store.folder().filter(|_| is_upgrade).map(|folder| folder.path.join(MARKER));
@@ -51,7 +55,21 @@ pub(crate) fn run<M: SqlMachine>(
     Ok(result?.map_err(|error| format!("{:.FAILURE_CHARACTERS_MAX$}", error.message)))
 }
 
-/// A table whose writes have no certain mistake before the migrations.
+/// Returns why a trigger fails every ordinary write of its table.
+fn failing_triggers(writer: &Writer) -> Result<Vec<String>, SqlError> {
+    let schema = Arc::new(Schema::read(&writer.connection)?);
+    let tables = with_triggers(&writer.connection)?;
+    let mistakes = tables.iter().flat_map(|it| in_writes_to(writer, &schema, it, &[])).flatten();
+    Ok(mistakes.filter(|it| it.cause == Cause::UnavoidableCall).map(|it| it.text).collect())
+}
+
+/// A `known` mistake is in force already, and must not hold up later migrations.
+fn check_triggers(writer: &Writer, known: &[String]) -> Result<(), SqlError> {
+    let added = failing_triggers(writer)?.into_iter().find(|it| !known.contains(it));
+    added.map_or(Ok(()), |problem| Err(SqlError::new(problem)))
+}
+
+/// A table whose writes can be prepared before the migrations.
 struct Writable {
     table: String,
     /// The commands may always give values for these columns, so their defaults are not checked.
@@ -64,7 +82,10 @@ fn writable(writer: &Writer) -> Result<Vec<Writable>, SqlError> {
     let if_sound = |table: String| {
         let columns = columns(connection, &table).ok()?;
         let mistakes = in_writes_to(writer, &schema, &table, &columns).ok()?;
-        mistakes.iter().all(|it| !it.is_certain).then_some(Writable { table, columns })
+        mistakes
+            .iter()
+            .all(|it| it.cause != Cause::Unprepared)
+            .then_some(Writable { table, columns })
     };
     Ok(tables(connection)?.into_iter().filter_map(if_sound).collect())
 }
@@ -75,7 +96,7 @@ fn check_writes(writer: &Writer, before: &[Writable]) -> Result<(), SqlError> {
     let remaining = tables(connection)?;
     for Writable { table, columns } in before.iter().filter(|it| remaining.contains(&it.table)) {
         for mistake in in_writes_to(writer, &schema, table, columns)? {
-            if mistake.is_certain {
+            if mistake.cause == Cause::Unprepared {
                 return Err(SqlError::new(mistake.text));
             }
             tracing::warn!("after this upgrade, {}", mistake.text);

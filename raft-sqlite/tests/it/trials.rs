@@ -1,11 +1,13 @@
 //! A migration that fails on the real data does not come into force.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use raft_rsm::testing::while_in_force;
-use raft_rsm::{Begin, Database, NodeId, Raft, StateMachine, block_on};
-use raft_sqlite::{SqlMachine, Sqlite};
+use raft_rsm::{Begin, Context, Database, NodeId, Raft, StateMachine, block_on};
+use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use test_cluster::{GROUP, Kind, Site};
 use test_support::{SetOnDrop, eventually, wait_until};
 
@@ -71,6 +73,138 @@ fn refused_function_that_commands_can_avoid_passes_a_trial() {
     assert_eq!(trial::<Known>(true), Ok(()));
     migrations!(Added: NOTES, "DROP TABLE notes; CREATE TABLE notes (id, token DEFAULT (random()))");
     assert_eq!(trial::<Added>(true), Ok(()));
+}
+
+thread_local!(static TRIGGER: Cell<&'static str> = const { Cell::new("") });
+
+/// Returns the error of an upgrade that creates the trigger with this `definition`.
+fn trial_of_trigger(definition: &str) -> Option<String> {
+    struct Triggered;
+
+    impl SqlMachine for Triggered {
+        type Command = String;
+        type Response = ();
+        type Query = ();
+        type Answer = ();
+
+        const MIGRATIONS: &[&str] = &[
+            "CREATE TABLE users (id INTEGER PRIMARY KEY, name, boss, token); INSERT INTO users (name) VALUES ('Ada');
+             CREATE TABLE pairs (a, b, token, PRIMARY KEY (a, b)) WITHOUT ROWID",
+            "",
+        ];
+
+        fn migration(version: u32) -> String {
+            if version == 1 { Self::MIGRATIONS[0] } else { TRIGGER.get() }.into()
+        }
+
+        fn apply(db: &Connection, _: &Context, sql: String) -> Result<(), SqlError> {
+            Ok(db.execute_batch(&sql)?)
+        }
+
+        fn query(_: &Connection, (): ()) -> Result<(), SqlError> {
+            Ok(())
+        }
+    }
+
+    let tables = "CREATE TABLE audit (user UNIQUE, id DEFAULT (randomblob(8))); CREATE VIEW names AS SELECT name FROM users";
+    TRIGGER.set(format!("{tables}; CREATE TRIGGER t {definition}; END").leak());
+    let mut machine = Sqlite::<Triggered>::default();
+    machine.apply(&CONTEXT, "SELECT 1".to_owned()).unwrap();
+    while_in_force(2, || machine.try_migrations(&CONTEXT, true)).err()
+}
+
+const SET_TOKEN: &str = "AFTER INSERT ON users BEGIN UPDATE users SET token = hex(randomblob(16))";
+
+#[test]
+fn trigger_that_fails_each_ordinary_write_fails_its_trial() {
+    let own_row = [
+        "",
+        "WHERE id = new.id",
+        "where NEW.ID == Users.Id",
+        "WHERE ((\"id\") IS \"new\".[id])",
+        "WHERE rowid = new.rowid",
+        "WHERE _rowid_ = new.id",
+        "WHERE id IN (new.id)",
+        "WHERE id = new.id AND name = new.name AND boss IS new.boss",
+        "WHERE id = new.id OR token IS NULL",
+        ", name = coalesce(name, (SELECT a FROM pairs)), boss = CASE WHEN 1 THEN 2 END WHERE id = new.id",
+    ];
+    let others = [
+        "AFTER INSERT ON pairs BEGIN UPDATE OR IGNORE pairs SET token = random() WHERE a = new.a AND new.b = b",
+        "AFTER INSERT ON pairs BEGIN UPDATE pairs SET token = random() WHERE (a, b) = (new.a, new.b)",
+        "AFTER UPDATE ON users BEGIN UPDATE users SET token = random() WHERE id = old.id",
+        "UPDATE ON users BEGIN UPDATE users SET token = random() WHERE id = new.id",
+        "BEFORE DELETE ON users BEGIN INSERT INTO audit SELECT id, random() FROM users AS u WHERE u.id = old.id",
+        "AFTER DELETE ON users BEGIN INSERT INTO audit VALUES (1, random()) ON CONFLICT DO NOTHING",
+        "AFTER INSERT ON users BEGIN UPDATE users SET token = datetime('now', 'localtime') WHERE id = new.id",
+        "AFTER INSERT ON users BEGIN INSERT INTO audit (user) VALUES (new.id)",
+        "AFTER INSERT ON users WHEN random() % 100 = 0 BEGIN DELETE FROM audit",
+        "AFTER INSERT ON audit BEGIN UPDATE audit SET user = random() WHERE rowid = new.rowid",
+        "INSTEAD OF INSERT ON names BEGIN INSERT INTO users (token) VALUES (random())",
+    ];
+    for trigger in
+        own_row.map(|it| format!("{SET_TOKEN} {it}")).into_iter().chain(others.map(String::from))
+    {
+        let error = trial_of_trigger(&trigger);
+        assert!(
+            error.as_ref().is_some_and(|it| it.contains(" can fail: ") && it.contains("()")),
+            "{trigger}: {error:?}"
+        );
+    }
+}
+
+#[test]
+fn trigger_with_a_real_condition_passes_its_trial() {
+    let conditions = [
+        "id = new.id AND token IS NULL",
+        "id = new.boss",
+        "boss = new.boss",
+        "id <> new.id",
+        "id >= new.id + 1",
+        "id = new.id + 1",
+        "id IS NOT new.id",
+        "id NOT IN (new.id)",
+        "NOT id = new.id",
+        "(id = new.id OR name) AND (boss OR token)",
+        "new.name = 'root'",
+    ];
+    let others = [
+        "AFTER INSERT ON users WHEN new.token IS NULL BEGIN UPDATE users SET token = random() WHERE id = new.id",
+        "AFTER INSERT ON users WHEN new.boss AND random() BEGIN SELECT 1",
+        "AFTER INSERT ON users BEGIN UPDATE users SET token = ifnull(token, hex(random())) WHERE id = new.id",
+        "AFTER INSERT ON users BEGIN UPDATE users SET token = (SELECT random() FROM pairs) WHERE id = new.id",
+        "AFTER INSERT ON users BEGIN UPDATE audit SET user = random() WHERE rowid = new.rowid",
+        "AFTER INSERT ON users BEGIN INSERT INTO audit (user, id) VALUES (1, 2) ON CONFLICT DO UPDATE SET id = random()",
+        "AFTER INSERT ON users BEGIN INSERT INTO audit (user) SELECT 1 WHERE new.boss",
+        "BEFORE INSERT ON users BEGIN UPDATE users SET token = random() WHERE id = new.id",
+        "AFTER DELETE ON users BEGIN UPDATE users SET token = random() WHERE id = old.id",
+        "AFTER UPDATE OF boss ON users BEGIN UPDATE users SET token = random() WHERE id = new.id",
+        "AFTER UPDATE ON users BEGIN UPDATE users SET token = random() WHERE id = new.id AND name = old.name",
+    ];
+    for trigger in conditions
+        .map(|it| format!("{SET_TOKEN} WHERE {it}"))
+        .into_iter()
+        .chain(others.map(String::from))
+    {
+        assert_eq!(trial_of_trigger(&trigger), None, "{trigger}");
+    }
+}
+
+#[test]
+fn failing_trigger_in_force_holds_up_no_start_or_upgrade() {
+    const FAILING: &str = "CREATE TRIGGER token AFTER INSERT ON notes BEGIN
+        UPDATE notes SET text = random() WHERE id = new.id; END";
+    migrations!(Kept: NOTES, FAILING, "CREATE TABLE other (id)");
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = Sqlite::<Kept>::default();
+    machine.open(Some(dir.path())).unwrap();
+    while_in_force(2, || machine.migrate(&CONTEXT));
+    let insert = while_in_force(2, || machine.apply(&CONTEXT, INSERT.to_owned()));
+    assert!(insert.unwrap_err().message.contains("random()"));
+    machine.commit(b"frame").unwrap();
+    machine.open(None).unwrap();
+    machine.open(Some(dir.path())).unwrap();
+    assert_eq!(while_in_force(3, || machine.try_migrations(&CONTEXT, true)), Ok(()));
 }
 
 #[test]
