@@ -46,8 +46,9 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The nodes compare serialized responses ([`crate::Options::divergence_check_entries`]), so the bytes
     /// must be the same on all nodes. So a `HashMap` in a response must be within a
-    /// [`SelfDescribing`](crate::SelfDescribing), which sorts it. Nodes that serialize the
-    /// response to the same command differently count as diverged. Fields that are marked with
+    /// [`SelfDescribing`](crate::SelfDescribing), which sorts it. It cannot sort an `imbl::HashSet`, so
+    /// use `imbl::OrdSet`. Nodes that serialize the response to the same command differently count as
+    /// diverged. Fields that are marked with
     /// [`Since`](crate::Since) are compared only after their version has come into force.
     #[doc(alias = "command result")]
     type Response: Serialize + DeserializeOwned + Send + 'static;

@@ -29,7 +29,7 @@ pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
 }
 
 /// Serde serializes a set in the same way as a list, so only the type name tells them apart. A hash set whose
-/// type name does not end in `HashSet` is treated as a list.
+/// type name does not end in `HashSet` is treated as a list. So is that of `imbl`, which does not call `collect_seq`.
 pub(super) fn is_hash_set<I>() -> bool {
     type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"))
 }
@@ -295,6 +295,21 @@ mod tests {
         let all: HashSet<_> = (0..20).map(|_| fingerprint(&command([1, 2], 99))).collect();
         assert_eq!(all.len(), 1);
         assert!(!all.contains(&None));
+    }
+
+    /// The manual names this exception, because stored bytes and fingerprints must not change.
+    #[test]
+    fn of_imbl_only_the_hash_set_keeps_its_random_order() {
+        fn is_steady<T: serde::Serialize>(make: fn() -> T) -> [bool; 2] {
+            let wrapped = || postcard::to_stdvec(&crate::SelfDescribing::new(make())).unwrap();
+            let retried = || fingerprint(&make()).ok_or(postcard::to_stdvec(&make()).unwrap());
+            [wrapped() == wrapped(), retried() == retried()]
+        }
+
+        assert_eq!(is_steady(|| imbl::HashSet::<u32>::from_iter(0..99_u32)), [false; 2]);
+        assert_eq!(is_steady(|| imbl::OrdSet::<u32>::from_iter(0..99_u32)), [true; 2]);
+        let map = || imbl::HashMap::<u32, u32>::from_iter((0..99_u32).zip(0_u32..));
+        assert_eq!(is_steady(map), [true; 2]);
     }
 
     #[test]

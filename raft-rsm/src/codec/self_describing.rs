@@ -55,6 +55,9 @@ const SOME: &[u8] = b"\xdaSOME";
 /// order of insertion therefore arrives in another order. Only the image of
 /// [`checked_snapshot_of`](crate::checked_snapshot_of) or [`snapshot_of`](crate::snapshot_of) keeps that order.
 ///
+/// The exception is `imbl::HashSet`, which serializes like a list, and so keeps its random order. Use
+/// `imbl::OrdSet` in commands and responses.
+///
 /// Wrapping a type changes its bytes, so read the [guide](crate::guide::types) before you wrap a type in a
 /// deployed service. The wrapper stores names, so a renamed field loses its stored values unless it keeps its
 /// old name with `#[serde(rename = "OLD")]`.
