@@ -255,13 +255,12 @@ impl GroupError {
     }
 }
 
-/// Fails if the backup label is for a state machine other than `machine`. A single node's backup has no
-/// label, and always passes.
-fn check_machine(label: Option<&GroupLabel>, machine: &str) -> Result<(), GroupError> {
-    let Some(label) = label.filter(|label| label.machine != machine) else { return Ok(()) };
+/// Fails if a backup names a state machine other than `machine`.
+fn check_machine(stored: Option<&str>, machine: &str) -> Result<(), GroupError> {
+    let Some(stored) = stored.filter(|stored| *stored != machine) else { return Ok(()) };
     Err(GroupError::Refused(format!(
         "the backup has the state of the machine {}, not of {}",
-        Quoted(&label.machine),
+        Quoted(stored),
         Quoted(machine)
     )))
 }

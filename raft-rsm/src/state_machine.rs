@@ -143,12 +143,15 @@ pub trait StateMachine: Send + 'static {
 
     // Access
 
-    /// Returns the name of the service, such as `"inventory"`. Default: `None`. Never change the name.
+    /// Returns the name of the service, such as `"inventory"`. Default: `None`.
     ///
     /// A client sends its service name with each command and query. A node with a different service name
     /// refuses these requests with [`crate::ClientError::Refused`]. The names are not compared if the client
     /// or the node has no name. The node then applies every command whose bytes it can decode. The requests
     /// of operators work with any service.
+    ///
+    /// A node also stores the name with its data and its backups, and refuses the data of another service. So a
+    /// new name needs the steps in `docs/storage.md`, and the machine of a host's group must keep its name.
     #[must_use]
     fn service_name() -> Option<&'static str>
     where

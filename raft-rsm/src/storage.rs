@@ -13,6 +13,7 @@
 //! | `data_dir.rs` | the identity and the lock of the data directory |
 //! | `state_folder.rs` | the folder for the state machine's database |
 //! | `baseline.rs` | the file with which a start notices a changed program |
+//! | `service_name.rs` | the file with which a start notices the data of another service |
 //! | `incomplete.rs` | the marker of an interrupted backup or restore |
 //! | `empty_dir.rs` | the directory of a node that starts automatically and has no data yet |
 //! | `reserve.rs` | disk space that the log can use when the disk is full |
@@ -61,6 +62,7 @@ pub(crate) mod repair;
 pub(crate) mod reserve;
 pub(crate) mod room;
 mod scan;
+pub(crate) mod service_name;
 pub(crate) mod snapshots;
 mod state_folder;
 pub(crate) mod wal;

@@ -56,6 +56,8 @@ pub struct OperatorCommand {
     action: Action,
     /// The mutex only keeps this type `Sync`.
     machines: Mutex<Option<Machines>>,
+    /// The name of the program's service, if it has only one.
+    service: Option<&'static str>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -92,13 +94,18 @@ impl OperatorCommand {
     /// Sets the state machine into which `inspect --try-restore` restores a backup: see
     /// [`Inspection::try_restore`](raft_rsm::storage::Inspection::try_restore). `make` returns the initial
     /// state, and no other command calls it. Without a machine, the program refuses that option.
-    /// `inspect --entries` uses the type of the machine to show each command as JSON.
+    /// `inspect --entries` uses the type of the machine to show each command as JSON, and `restore` refuses
+    /// the backup of another service.
     #[must_use]
     pub fn trial_machine<M: StateMachine>(
         self,
         make: impl FnOnce() -> M + Send + 'static,
     ) -> OperatorCommand {
-        self.with_machines(|| Some(Machines::of_node(make)))
+        self.of_service(M::service_name()).with_machines(|| Some(Machines::of_node(make)))
+    }
+
+    pub(crate) fn of_service(self, service: Option<&'static str>) -> OperatorCommand {
+        OperatorCommand { service, ..self }
     }
 
     /// Calls `machines` only if the command needs them.
@@ -148,7 +155,7 @@ impl OperatorCommand {
                 Action::Snapshot(args) => members::snapshot(args).await,
                 Action::Inspect(args) => inspect::inspect(args, machines).await,
                 Action::Backup(args) => backup::backup(&args, tools).await,
-                Action::Restore(args) => recover::restore(args, tools).await,
+                Action::Restore(args) => recover::restore(args, self.service, tools).await,
                 Action::Recover(args) => recover::recover(args).await,
                 Action::Certs(args) => certs::certs(&args),
                 Action::Token(args) => token::token(&args, prefix),
@@ -161,8 +168,11 @@ impl OperatorCommand {
 
 impl FromArgMatches for OperatorCommand {
     fn from_arg_matches(matches: &ArgMatches) -> Result<OperatorCommand, clap::Error> {
-        Action::from_arg_matches(matches)
-            .map(|action| OperatorCommand { action, machines: Mutex::default() })
+        Action::from_arg_matches(matches).map(|action| OperatorCommand {
+            action,
+            machines: Mutex::default(),
+            service: None,
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -179,13 +179,18 @@ impl Service {
             Ok(async { node?.run(args).await }.boxed_local())
         };
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
-        Service::of_node(node, group(MachineCommand::run::<M>), Box::new(tools))
+        Service::of_node(node, group(MachineCommand::run::<M>), M::service_name(), Box::new(tools))
             .with_machines(Box::new(|| Some(Machines::of_type::<M>(None))))
     }
 
-    fn of_node(node: Group, requests: Group, tools: MakeTools) -> Service {
+    fn of_node(
+        node: Group,
+        requests: Group,
+        name: Option<&'static str>,
+        tools: MakeTools,
+    ) -> Service {
         let service = Service::named();
-        let groups = vec![node, requests, service.operator_group(tools)];
+        let groups = vec![node, requests, service.operator_group(name, tools)];
         Service {
             about: "A replicated service: server and client",
             example: EXAMPLE,
@@ -194,10 +199,14 @@ impl Service {
         }
     }
 
-    fn operator_group(&self, tools: MakeTools) -> Group {
+    fn operator_group(&self, name: Option<&'static str>, tools: MakeTools) -> Group {
         let machines = Rc::clone(&self.machines);
         group(async move |command: OperatorCommand| {
-            command.with_machines(|| machines.take()?()).run_with_tools(tools()).await
+            command
+                .of_service(name)
+                .with_machines(|| machines.take()?())
+                .run_with_tools(tools())
+                .await
         })
     }
 
@@ -244,7 +253,7 @@ impl Service {
             start: Box::new(start),
             has_json_errors: true,
         };
-        let mut shared = service.operator_group(Box::new(|| None));
+        let mut shared = service.operator_group(None, Box::new(|| None));
         shared.commands.retain(|it| ["inspect", "certs", "token"].contains(&it.get_name()));
         Service {
             about: "A replicated service with many groups",

@@ -132,13 +132,16 @@ impl Download {
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Inspection, BackupError> {
         let of_node = |source| BackupError::Node { node: self.node, source };
-        let begun = self.begin().await.map_err(of_node)?;
+        let mut begun = self.begin().await.map_err(of_node)?;
         let runtime = &self.router.runtime;
         let on_cancel =
             OnDrop(|| runtime.spawn("client-backup", Box::pin(self.clone().end(begun.backup))));
         let label = self.router.connector.group_label(self.node, CHUNK_WITHIN).await;
         let label = label
             .map_err(|error| of_node(ClientError::Unavailable { reason: error.to_string() }))?;
+        if label.is_none() {
+            begun.manifest.service = self.service().await.map_err(of_node)?;
+        }
         let (sender, chunks) = mpsc::channel(1);
         let written = store(begun.manifest.clone(), label, chunks);
         let (fetched, written) = join(self.fetch(&begun, sender, progress), written).await;
@@ -192,16 +195,32 @@ impl Download {
         Ok(())
     }
 
-    /// Reads one chunk. After a failed call, tries again until the client's deadline.
     async fn read(&self, backup: u64, chunk: Chunk) -> Result<Bytes, ClientError> {
+        let data: Bytes = self.ask_until_deadline(BackupRequest::Read { backup, chunk }).await?;
+        if data.len() != chunk.bytes {
+            let reason = format!("it has {} bytes instead of {}", data.len(), chunk.bytes);
+            return Err(ClientError::Unreadable { reason });
+        }
+        Ok(data)
+    }
+
+    async fn service(&self) -> Result<Option<String>, ClientError> {
+        match self.ask_until_deadline(BackupRequest::Service).await {
+            // The node runs an earlier release.
+            Err(ClientError::Refused { .. }) => Ok(None),
+            answered => answered,
+        }
+    }
+
+    /// After a failed call, tries again until the client's deadline.
+    async fn ask_until_deadline<T: DeserializeOwned>(
+        &self,
+        request: BackupRequest,
+    ) -> Result<T, ClientError> {
         let Router { runtime, options, .. } = &*self.router;
         let mut failed_at = None;
         loop {
-            match self.ask::<Bytes>(BackupRequest::Read { backup, chunk }, CHUNK_WITHIN).await {
-                Ok(data) if data.len() != chunk.bytes => {
-                    let reason = format!("it has {} bytes instead of {}", data.len(), chunk.bytes);
-                    return Err(ClientError::Unreadable { reason });
-                }
+            match self.ask(request, CHUNK_WITHIN).await {
                 Err(error @ ClientError::Unavailable { .. }) => {
                     let now = runtime.now();
                     let first_failure = *failed_at.get_or_insert(now);
@@ -211,7 +230,7 @@ impl Download {
                     }
                     runtime.sleep(options.backoff_max.min(left)).await;
                 }
-                read => return read,
+                answered => return answered,
             }
         }
     }

@@ -407,6 +407,7 @@ fn messages_have_the_same_bytes_as_in_release_0_1_2() {
         identity: "identity".to_owned(),
         marker: Some(vec![71]),
         files: vec![("file".to_owned(), 72)],
+        service: Some("not sent".to_owned()),
     };
     let other_service =
         Failure::OtherService { own: "own".to_owned(), wanted: "wanted".to_owned() };

@@ -66,6 +66,8 @@ impl BackupContext {
 
 pub(crate) struct Backups {
     source: Option<OpenSource>,
+    /// The name of the service. `None` on a host, because a group's backup has the name in its label.
+    service: Option<String>,
     chunk_bytes_max: usize,
     /// How long a backup waits for the node's own disk.
     write_stall_max: Duration,
@@ -79,6 +81,7 @@ impl Backups {
     pub(crate) fn new(
         storage: &dyn Storage,
         own: Option<&Arc<OwnStorage>>,
+        service: Option<String>,
         options: &Options,
     ) -> Backups {
         let source = if let Some(group) = storage.on_host() {
@@ -91,14 +94,14 @@ impl Backups {
         } else {
             storage.data_dir().map(|(fs, dir)| Arc::new(move || Source::open(&fs, &dir)) as _)
         };
-        Backups::of_source(source, options)
+        Backups { service, ..Backups::of_source(source, options) }
     }
 
     pub(crate) fn of_source(source: Option<OpenSource>, options: &Options) -> Backups {
         // The options guarantee that a snapshot chunk fits into one of the transport's packets.
         let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
         let write_stall_max = options.core.write_stall_max;
-        Backups { source, chunk_bytes_max, write_stall_max, open: Mutex::default() }
+        Backups { source, service: None, chunk_bytes_max, write_stall_max, open: Mutex::default() }
     }
 
     pub(crate) fn serve(
@@ -118,6 +121,7 @@ impl Backups {
                 drop(queue);
                 reply.send(protocol::encode_response(Ok(&())));
             }
+            BackupRequest::Service => reply.send(protocol::encode_response(Ok(&self.service))),
         }
     }
 

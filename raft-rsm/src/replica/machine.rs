@@ -138,6 +138,8 @@ pub(crate) trait Machine: Any + Send {
     fn validator(&self, own: u32) -> Arc<dyn Validator>;
     fn version(&self) -> u32;
     fn command_shapes(&self) -> CommandShapes;
+    /// Returns the [`StateMachine::service_name`].
+    fn service(&self) -> Option<&'static str>;
     fn never_blocks(&self) -> bool;
     fn advance(&mut self, context: &Context);
     fn recovered(&mut self, context: &Context);
@@ -214,6 +216,10 @@ impl<M: StateMachine> Machine for M {
 
     fn version(&self) -> u32 {
         <M as StateMachine>::version()
+    }
+
+    fn service(&self) -> Option<&'static str> {
+        <M as StateMachine>::service_name()
     }
 
     fn command_shapes(&self) -> CommandShapes {

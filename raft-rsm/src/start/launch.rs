@@ -17,10 +17,12 @@ use crate::replica::driver::Parts;
 use crate::replica::machine::{Machine, MachineSlot};
 use crate::replica::raft::{AnyRaft, Starting};
 use crate::replica::wait::{Wait, WaitKind};
+use crate::runtime::Job;
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::own::{OWNER, OwnStorage};
 use crate::storage::{
     FileStorage, FileStorageOptions, IDENTITY, StorageError, StorageFactory, is_unused,
+    service_name,
 };
 use crate::transport::TransportFactory;
 use crate::{
@@ -62,6 +64,7 @@ impl Start {
     pub(super) async fn run(self, machine: Box<dyn Machine>) -> Result<AnyRaft, ServeError> {
         let runtime = Arc::clone(&self.connections.runtime);
         let mut starting = Starting::new(self.options.clone(), &*machine, &runtime)?;
+        self.check_service(machine.service()).await?;
         if self.begin.is_none() {
             let has_state = machine.saved_bookmark().is_some_and(|saved| !saved.is_empty());
             self.check_automatic(&starting, has_state)?;
@@ -87,6 +90,15 @@ impl Start {
             }
         }
         Ok(replica)
+    }
+
+    /// Refuses the directory of another service. [`Starting::launch`] does that too, but only after the storage was
+    /// opened. By then, the node may have given misleading advice, or begun to repair a database that it cannot read.
+    async fn check_service(&self, own: Option<&'static str>) -> Result<(), StorageError> {
+        let dir = self.storage.dir.clone();
+        let check = move || service_name::check(&StdFileSystem, &dir, own).map(drop);
+        let checked = Job::Baseline.run(&*self.connections.runtime, check).await;
+        checked.map_err(|_| StorageError::Stopped)?
     }
 
     /// Runs some checks before an automatic start waits for its cluster, so that their errors are reported at

@@ -35,8 +35,9 @@ use self::modes::PrivateFileSystem;
 use super::data_dir::{
     self, DataDir, GROUP_LABEL, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER,
 };
-use super::fs::{File, FileSystem, Lock, ReadOnly, empty_if_missing};
+use super::fs::{File, FileSystem, Lock, ReadOnly};
 use super::inspection::{ATTEMPTS_MAX, NO_DATA, changes_too_fast};
+use super::service_name::{self, SERVICE};
 use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
@@ -170,6 +171,7 @@ impl Source {
                 identity: data_dir::render(&found.owner),
                 marker: found.marker.map(|marker| marker.encode(found.identity.incarnation).into()),
                 files: found.files(has_stub).map(|(path, bytes)| (name(path), bytes)).collect(),
+                service: found.service,
             };
             return Ok(Source {
                 manifest,
@@ -306,11 +308,10 @@ impl Target {
             if let Some(marker) = &manifest.marker {
                 list.push(self.write_short_file(SYNC_MARKER, marker)?);
             }
-            // An earlier, incomplete copy may have left its backup label behind.
-            let earlier = dir.join(GROUP_LABEL);
-            empty_if_missing(fs.remove(&earlier)).map_err(StorageError::io("remove", &earlier))?;
             if let Some(label) = label {
                 list.push(self.write_short_file(GROUP_LABEL, label.render().as_bytes())?);
+            } else if let Some(name) = &manifest.service {
+                list.push(self.write_short_file(SERVICE, service_name::render(name).as_bytes())?);
             }
             file_list::write(&**fs, dir, &list)
         })?;

@@ -4,7 +4,8 @@
 //! Invariant: a node can run without the file. It may be missing, damaged or outdated, because earlier releases
 //! ignore it, and because most writes of it are not synced. So each record names the entry that it describes.
 //!
-//! The file holds [`MAGIC`], a [`Baseline`] in postcard, and a little-endian CRC32 of both.
+//! The file holds [`MAGIC`], a [`Baseline`] in postcard, and a little-endian CRC32 of both. [`BaselineFile`] also
+//! writes the file of `service_name.rs`, because a baseline shows when that is safe.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,9 +15,9 @@ use std::sync::{Arc, Mutex};
 use raft_core::{EntryId, Incarnation, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::Storage;
 use super::data_dir::{IDENTITY, read_identity};
 use super::fs::{FileSystem, create_anew, read_file};
+use super::{Storage, StorageError, service_name};
 use crate::codec::shape::{CommandShapes, StateShapes};
 use crate::sync::lock;
 
@@ -123,6 +124,8 @@ struct Writes {
     /// Whether the file says that the node was outvoted. Only a write that adds, keeps or removes this is synced.
     is_outvoted: bool,
     has_failed: bool,
+    /// The name and the commands of this program, while the directory lacks a name.
+    unstored_name: Option<(&'static str, CommandShapes)>,
 }
 
 impl BaselineFile {
@@ -149,6 +152,33 @@ impl BaselineFile {
         (described == own || is_former()).then_some(baseline)
     }
 
+    /// Fails if the directory belongs to another service than `own`. Otherwise returns the name of its service.
+    /// The call blocks.
+    ///
+    /// A directory without a name gets `own`: at once if it `is_new`, and otherwise with the first baseline that
+    /// has this program's `commands`, because the program has then applied the log.
+    pub(crate) fn claim(
+        &self,
+        own: Option<&'static str>,
+        commands: CommandShapes,
+        is_new: bool,
+    ) -> Result<Option<String>, StorageError> {
+        let stored = service_name::check(&*self.fs, &self.dir, own)?;
+        let Some(own) = own.filter(|_| stored.is_none()) else { return Ok(stored) };
+        if is_new {
+            self.store_name(own);
+        } else {
+            lock(&self.writes).unstored_name = Some((own, commands));
+        }
+        Ok(Some(own.to_owned()))
+    }
+
+    fn store_name(&self, name: &str) {
+        if let Err(error) = service_name::write(&*self.fs, &self.dir, name) {
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot store the name of the service, so another service could start on this data");
+        }
+    }
+
     /// Returns whether the caller must start a thread that calls [`BaselineFile::write_queued`].
     pub(crate) fn queue(&self, baseline: Box<Baseline>) -> bool {
         let mut writes = lock(&self.writes);
@@ -161,7 +191,11 @@ impl BaselineFile {
         let mut writes = lock(&self.writes);
         while let Some(baseline) = writes.next.take() {
             let syncs = writes.is_outvoted || baseline.outvoted.is_some();
+            let name = writes.unstored_name.take_if(|(_, commands)| *commands == baseline.commands);
             drop(writes);
+            if let Some((name, _)) = name {
+                self.store_name(name);
+            }
             let written = self.write(&baseline, syncs);
             writes = lock(&self.writes);
             match &written {

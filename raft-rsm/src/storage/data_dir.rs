@@ -7,6 +7,7 @@
 //! identity.tmp there while the identity is being written
 //! .incarnation before an automatic start has created the other files: see `empty_dir.rs`
 //! .database    empty; the node has had a database in `state`
+//! service      the name of the service: see `service_name.rs`
 //! lock         held by the process that uses it
 //! log/         the write-ahead log
 //! synced       names the last synced record of the log
@@ -28,6 +29,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 use super::advice::JOIN_AGAIN;
 use super::append::{self, AppendError};
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
+use super::service_name::SERVICE;
 use super::{Env, FileStorageOptions, StorageError, incomplete, own};
 use crate::codec::refusal::HAS_SHARED_LOG;
 use crate::identity::{ClusterId, Identity, Incarnation};
@@ -398,8 +400,16 @@ pub(super) fn refuse_unknown(
     let ours = |name: &String| {
         is_clutter(name)
             || (is_unfinished
-                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, SYNC_MARKER, FILE_LIST, GROUP_LABEL]
-                    .contains(&name.as_str()))
+                && [
+                    IDENTITY_TEMPORARY,
+                    LOG,
+                    SNAPSHOTS,
+                    SYNC_MARKER,
+                    FILE_LIST,
+                    GROUP_LABEL,
+                    SERVICE,
+                ]
+                .contains(&name.as_str()))
     };
     if let Some(problem) = of_other_kind(names) {
         return Err(StorageError::refused(path, problem));

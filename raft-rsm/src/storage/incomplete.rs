@@ -11,8 +11,9 @@ use std::path::Path;
 
 use super::StorageError;
 use super::baseline::BASELINE;
-use super::data_dir::{self, IDENTITY, STATE};
+use super::data_dir::{self, GROUP_LABEL, IDENTITY, STATE};
 use super::fs::{FileSystem, Lock, empty_if_missing};
+use super::service_name::SERVICE;
 
 /// The name of the marker, an empty file. It is not hidden, so that `rm -r DIR/*` removes it.
 pub(crate) const INCOMPLETE: &str = "copy-incomplete";
@@ -46,10 +47,10 @@ pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, Sto
 /// presence of `identity` means that all other files are complete, so `identity` must be durably removed
 /// before any other file changes.
 ///
-/// Also removes a baseline that `rm -r DIR/*` has left. It may describe a later program than the copy's, and the
-/// restored node would then refuse the right one.
+/// Also removes the files that the new copy may lack, such as a baseline that `rm -r DIR/*` has left. They may
+/// describe another program than the copy's, and the restored node would then refuse the right one.
 pub(super) fn discard_earlier_copy(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    for path in [IDENTITY, BASELINE].map(|name| dir.join(name)) {
+    for path in [IDENTITY, BASELINE, GROUP_LABEL, SERVICE].map(|name| dir.join(name)) {
         empty_if_missing(fs.remove(&path)).map_err(StorageError::io("remove", &path))?;
     }
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))

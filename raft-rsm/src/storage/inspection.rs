@@ -19,7 +19,7 @@ use super::fs::{FileSystem, ReadOnly};
 use super::log_state::LogState;
 use super::scan::Scan;
 use super::wal::{LogReader, SyncMarker};
-use super::{SnapshotReader, StateFolder, StorageError, incomplete, snapshots};
+use super::{SnapshotReader, StateFolder, StorageError, incomplete, service_name, snapshots};
 use crate::identity::{GroupLabel, Identity};
 use crate::status::has_member;
 
@@ -57,6 +57,8 @@ pub struct Inspection {
     /// The group from which the backup was taken, if the directory is a backup from a host. Always `None` for
     /// backups that release 0.1.2 has written.
     pub group: Option<GroupLabel>,
+    /// The name of the service, from the group's label or from the file `service`.
+    pub(crate) service: Option<String>,
     pub(crate) owner: Owner,
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
@@ -146,6 +148,8 @@ impl Inspection {
             Err(error) => Some(Err(StorageError::io("read", &path)(error))),
         };
         let database = folder.files().map_err(StorageError::io("list", &folder.path))?;
+        let group = if owner.has_file_list { GroupLabel::read(&**fs, dir)? } else { None };
+        let machine = group.as_ref().map(|label| label.machine.clone());
         Ok(Inspection {
             database: database.into_iter().filter_map(with_length).collect::<Result<_, _>>()?,
             identity: owner.identity,
@@ -156,7 +160,8 @@ impl Inspection {
             snapshot: file.transpose()?,
             damage: not_whole.or(damage),
             has_file_list: owner.has_file_list,
-            group: if owner.has_file_list { GroupLabel::read(&**fs, dir)? } else { None },
+            service: machine.or_else(|| service_name::read(&**fs, dir)),
+            group,
             lost: owner.lost,
             owner,
             fs: Arc::clone(fs),
@@ -175,6 +180,12 @@ impl Inspection {
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
         self.log.read(first, last, bytes_max)
+    }
+
+    /// Fails if the data belongs to a service other than `own`.
+    #[doc(hidden)]
+    pub fn check_service(&self, own: Option<&str>) -> Result<(), StorageError> {
+        service_name::compare(&self.dir, self.service.as_deref(), own, self.owner.has_file_list)
     }
 
     /// Returns the last entry that the log or the snapshot holds.

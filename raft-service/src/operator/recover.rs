@@ -105,6 +105,7 @@ pub(super) struct RestoreArgs {
 
 pub(super) async fn restore(
     args: RestoreArgs,
+    service: Option<&str>,
     tools: Option<DatabaseTools>,
 ) -> Result<(), Failure> {
     let RestoreArgs { from, data, members, id, until, json } = args;
@@ -126,13 +127,14 @@ pub(super) async fn restore(
         Some((bucket, staged)) => (staged.path(), bucket.download(staged.path()).await),
         None => (imported.as_ref().map_or(from.as_path(), TempDir::path), Ok(())),
     };
-    let (backup, node) = match fetched.and_then(|()| check_backup(dir, until, id, &members)) {
-        Ok(checked) => checked,
-        Err(failure) => {
-            restore.cancel();
-            return Err(failure);
-        }
-    };
+    let (backup, node) =
+        match fetched.and_then(|()| check_backup(dir, service, until, id, &members)) {
+            Ok(checked) => checked,
+            Err(failure) => {
+                restore.cancel();
+                return Err(failure);
+            }
+        };
     let recovery = if let Some(until) = until {
         let runtime = Arc::new(TokioRuntime::current().map_err(Failure::environment)?);
         let copied = restore.copy_until(dir, LogIndex(until), runtime);
@@ -192,6 +194,7 @@ async fn import(file: &Path, data: &Path, plain: Option<PlainFiles>) -> Result<T
 /// Verifies the backup in `dir`. Returns its contents, and the id of the new node.
 fn check_backup(
     dir: &Path,
+    service: Option<&str>,
     until: Option<u64>,
     id: Option<u64>,
     members: &Cluster,
@@ -200,6 +203,7 @@ fn check_backup(
         return Err(Failure::environment(NO_UNTIL));
     }
     let mut backup = Inspection::of(dir).map_err(Failure::caused)?;
+    backup.check_service(service).map_err(Failure::caused)?;
     if let Some(damage) = backup.damage.take() {
         return Err(Failure::caused(damage));
     }

@@ -196,6 +196,20 @@ fn restore_removes_a_baseline_that_was_left_behind() {
 }
 
 #[test]
+fn only_raftctl_restores_the_backup_of_another_service() {
+    let mut site = Supervisor::new(1).site;
+    site.kill(1);
+    std::fs::write(site.path("node1/service"), "inventory\nchecksum fddcbe40\n").unwrap();
+    site.raftctl("backup --data node1 --to copy --json").json();
+    let restore = format!("restore --from copy --data new --members {} --json", site.members);
+    let refusal = site.service(&restore).run();
+    assert_eq!(refusal.code, Some(2));
+    assert!(["inventory", "counter"].iter().all(|it| refusal.stderr.contains(it)));
+    assert!(!site.dir().join("new").exists());
+    site.raftctl(&restore).json();
+}
+
+#[test]
 fn outvoted_replica_fails_the_check_of_hosts() {
     let mut hosts = new_hosts(3);
     let deploy = |hosts: &mut ProcessCluster, id, is_strict: bool| {

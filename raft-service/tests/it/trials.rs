@@ -38,7 +38,7 @@ fn only_the_right_program_passes_the_trial_of_a_backup() {
 
     let host = |options| site.own_program("hosts::host_main", &format!("{trial}{options}"));
     host("").fails(2, "add --group ID and --machine NAME");
-    host(" --group 1 --machine lengths").fails(2, "cannot restore it: entry");
+    host(" --group 1 --machine lengths").fails(2, r#"belongs to the service "counter""#);
     host(" --group 1 --machine none").fails(2, "does not have the machine");
 }
 

@@ -3,4 +3,5 @@
 mod ledger;
 mod outvoted;
 mod replays;
+mod services;
 mod steps;

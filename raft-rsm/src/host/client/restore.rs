@@ -8,7 +8,7 @@ use raft_core::NodeId;
 
 use super::HostClient;
 use crate::host::protocol::{Request, Upload};
-use crate::host::{GroupError, GroupId, GroupLabel, check_machine};
+use crate::host::{GroupError, GroupId, check_machine};
 use crate::runtime::Job;
 use crate::storage::Inspection;
 use crate::storage::fs::{FileSystem, ReadOnly};
@@ -41,8 +41,8 @@ impl HostClient {
     ) -> Result<(), GroupError> {
         self.sorted(&[host])?;
         self.refuse_used_id(id, &[]).await?;
-        let (label, items) = self.read(backup.to_owned(), contents).await?;
-        check_machine(label.as_ref(), machine)?;
+        let (stored, items) = self.read(backup.to_owned(), contents).await?;
+        check_machine(stored.as_deref(), machine)?;
         let mut sent = 0;
         let bytes = items.iter().filter_map(|(_, bytes)| *bytes).sum();
         let request = |step| Request::Upload(id, machine.to_owned(), step);
@@ -79,8 +79,8 @@ impl HostClient {
     }
 }
 
-/// Verifies a backup, and returns its backup label and its contents. Each folder comes before its files.
-fn contents(backup: &Path) -> io::Result<(Option<GroupLabel>, Vec<Item>)> {
+/// Verifies a backup, and returns the name of its service and its contents. Each folder comes before its files.
+fn contents(backup: &Path) -> io::Result<(Option<String>, Vec<Item>)> {
     let found = Inspection::of(backup).map_err(io::Error::other)?;
     found.damage.map_or(Ok(()), Err).map_err(io::Error::other)?;
     let mut items = Vec::new();
@@ -96,7 +96,7 @@ fn contents(backup: &Path) -> io::Result<(Option<GroupLabel>, Vec<Item>)> {
             items.push((names, found.is_file().then_some(found.len())));
         }
     }
-    Ok((found.group, items))
+    Ok((found.service, items))
 }
 
 fn chunk(path: &Path, offset: u64) -> io::Result<Vec<u8>> {

@@ -24,6 +24,10 @@ impl GroupData for Inspection {
         group: GroupId,
         machine: &str,
     ) -> Result<Option<TrialReport>, StorageError> {
+        let has_machine = options.machines.iter().any(|(name, _)| *name == Some(machine));
+        if has_machine && self.group.is_none() {
+            self.check_service(Some(machine))?;
+        }
         options.run_trial(group, machine, self)
     }
 }

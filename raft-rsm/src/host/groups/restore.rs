@@ -11,7 +11,7 @@ use super::record::{Record, Stored};
 use crate::host::{GroupError, GroupId, GroupLabel, check_machine};
 use crate::runtime::Job;
 use crate::storage::fs::ReadOnly;
-use crate::storage::{Recovery, Restore, StorageError};
+use crate::storage::{Recovery, Restore, StorageError, service_name};
 use crate::with_causes;
 
 impl Groups {
@@ -44,8 +44,11 @@ impl Groups {
                 self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
             let reader = Arc::clone(&source);
             let path = backup.clone();
-            let label = self.backup_work(group, move || GroupLabel::read(&*reader, &path));
-            check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
+            let stored = self.backup_work(group, move || {
+                let of_group = GroupLabel::read(&*reader, &path)?.map(|label| label.machine);
+                Ok(of_group.or_else(|| service_name::read(&*reader, &path)))
+            });
+            check_machine(stored.await.map_err(|error| refused(&error))?.as_deref(), machine)?;
             let restored = async {
                 let target = Arc::clone(fs);
                 let to = dir.clone();

@@ -17,6 +17,7 @@ use crate::storage::export::{Original, STEP_BYTES, export};
 use crate::storage::fs::empty_if_missing;
 use crate::storage::group::SharedStorage;
 use crate::storage::log_state::LogState;
+use crate::storage::service_name::SERVICE;
 use crate::storage::{Inspection, SnapshotReader, StateFolder, StorageError};
 use crate::sync::OnDrop;
 
@@ -133,7 +134,7 @@ impl ReplicaStorage {
         drop(found);
         // The import is complete, so a failure to remove the backup's leftover files only causes a warning.
         let remove = |name| empty_if_missing(fs.remove(&dir.join(name)));
-        let removed = [IDENTITY, SYNC_MARKER, LOCK].into_iter().try_for_each(remove);
+        let removed = [IDENTITY, SYNC_MARKER, SERVICE, LOCK].into_iter().try_for_each(remove);
         if let Err(error) = removed.and_then(|()| fs.remove_all(&dir.join(LOG))) {
             tracing::warn!(%group, %error, "cannot remove the log of a restored backup");
         }

@@ -68,7 +68,7 @@ impl Inspection {
     /// ```
     ///
     /// # Errors
-    /// The data is damaged, or comes from a group with another machine. Or the machine cannot read a snapshot
+    /// The data is damaged, or comes from another service. Or the machine cannot read a snapshot
     /// or a command, would misread one, gives other responses than a confirmed first run, skips a stored key
     /// inside [`SelfDescribing`](crate::SelfDescribing), or panics.
     /// A machine with a [database](StateMachine::database) is refused, and its
@@ -108,6 +108,7 @@ impl Inspection {
             let problem = format!("it holds the machine {theirs}, not {}", Quoted(own));
             return Err(StorageError::refused(&self.place(), problem));
         }
+        self.check_service(name)?;
         trial.run(self)?.ok_or_else(|| StorageError::refused(&self.place(), HAS_DATABASE))
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
-use raft_core::{Configuration, Incarnation, Node, NodeId, Restored};
+use raft_core::{Configuration, Incarnation, LogIndex, Node, NodeId, Restored};
 
 use super::database::Loaded;
 use super::{AnyRaft, Raft, first_status};
@@ -171,15 +171,17 @@ impl Starting {
         let (mut restored, lost) = storage.load_partial().await?;
         let baseline = own_storage.as_ref().map(|own| own.baseline_file());
         let baseline = baseline.or_else(|| BaselineFile::of(&*storage)).map(Arc::new);
-        let check = match &baseline {
+        let (check, service) = match &baseline {
             Some(file) => {
-                let commands = machine.command_shapes();
-                Some(check_program(file, commands, &mut restored, &options, &*runtime).await?)
+                let program = (machine.service(), machine.command_shapes());
+                let (check, service) =
+                    check_program(file, program, &mut restored, &options, &*runtime).await?;
+                (Some(check), service)
             }
             None if options.accept_change.is_some() => {
                 return Err(StartError::Options(NO_BASELINE));
             }
-            None => None,
+            None => (None, None),
         };
         let own_version = machine.version().min(options.version_max);
         let log = (&mut restored, lost);
@@ -214,7 +216,7 @@ impl Starting {
             handle.forwarder.connector.get_or_init(|| Arc::downgrade(connector));
         }
         let validator = Arc::clone(&self.replica.validator);
-        let backups = Backups::new(&*storage, own_storage.as_ref(), &options);
+        let backups = Backups::new(&*storage, own_storage.as_ref(), service, &options);
         let server = Server {
             handle: Arc::clone(handle),
             validator,
@@ -253,17 +255,22 @@ impl Starting {
     }
 }
 
+/// Also returns the name of the service to which the data belongs.
 async fn check_program(
     file: &Arc<BaselineFile>,
-    commands: CommandShapes,
+    (name, commands): (Option<&'static str>, CommandShapes),
     log: &mut Restored,
     options: &Options,
     runtime: &dyn Runtime,
-) -> Result<Box<ProgramCheck>, StorageError> {
+) -> Result<(Box<ProgramCheck>, Option<String>), StorageError> {
     let own = log.incarnation;
+    // A founder writes its configuration as entry 1.
+    let is_new = log.terms.last().index <= LogIndex(1) && log.snapshot.is_none();
     let reader = Arc::clone(file);
-    let found = Job::Baseline.run(runtime, move || reader.read(own)).await;
-    let found = found.map_err(|_| StorageError::Stopped)?;
+    let own_commands = commands.clone();
+    let read = move || reader.claim(name, own_commands, is_new).map(|it| (it, reader.read(own)));
+    let read = Job::Baseline.run(runtime, read).await;
+    let (service, found) = read.map_err(|_| StorageError::Stopped)??;
     let acceptance = Acceptance::new(options.accept_change, runtime.wall_time());
     let mut check = ProgramCheck::begin(found, log, commands, acceptance)
         .map_err(|problem| StorageError::refused(&file.dir, problem))?;
@@ -271,7 +278,7 @@ async fn check_program(
         check.ignore_responses();
     }
     check.raise_commit(log);
-    Ok(Box::new(check))
+    Ok((Box::new(check), service))
 }
 
 /// Starts a single node whose storage and transport are open already.

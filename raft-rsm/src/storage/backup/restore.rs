@@ -9,7 +9,9 @@ use super::super::data_dir::LOCK;
 use super::super::export::write_copy;
 use super::super::fs::{FileSystem, Lock, ReadOnly, StdFileSystem};
 use super::super::inspection::changes_too_fast;
-use super::super::{Env, FileStorageOptions, Recovery, StateFolder, StorageError, incomplete};
+use super::super::{
+    Env, FileStorageOptions, Recovery, StateFolder, StorageError, incomplete, service_name,
+};
 use super::until::Until;
 use super::{Source, Target, file_list, holds_data, private_like, resolve_outside};
 use crate::runtime::Runtime;
@@ -89,8 +91,13 @@ impl Restore {
         file_list::remove(&*fs, &self.dir)?;
         StateFolder::new(Arc::clone(&fs), &self.dir).clear()?;
         let options = FileStorageOptions::new(&self.dir, None, part.backup.identity.node);
-        if !write_copy(&part, None, &Env::new(options, fs, Arc::clone(&runtime)), &self.dir)? {
+        let env = Env::new(options, Arc::clone(&fs), Arc::clone(&runtime));
+        if !write_copy(&part, None, &env, &self.dir)? {
             return Err(changes_too_fast(backup));
+        }
+        if let Some(name) = &part.backup.service {
+            service_name::write(&*fs, &self.dir, name)
+                .map_err(StorageError::io("write", &self.dir))?;
         }
         drop(self.lock);
         Recovery::of_part(self.dir, until, part.used_index, runtime)

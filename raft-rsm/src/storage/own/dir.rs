@@ -13,6 +13,7 @@ use super::super::data_dir::{
 use super::super::export::is_export;
 use super::super::file::first_write;
 use super::super::fs::Lock;
+use super::super::service_name::SERVICE;
 use super::super::state_folder::remove_from;
 use super::super::{Env, Storage, StorageError, empty_dir, incomplete, reserve};
 use super::{OwnStorage, StorageFactory};
@@ -104,7 +105,8 @@ impl Found {
             }
             (None, Some(_)) => Err(StorageError::refused(path, WITHOUT_DATA)),
             (None, None) => {
-                let others: Vec<_> = names.into_iter().filter(|name| name != FOLDER).collect();
+                let others: Vec<_> =
+                    names.into_iter().filter(|name| name != FOLDER && name != SERVICE).collect();
                 refuse_unknown(path, &others, false)?;
                 // The factory has found no storage in the folder. If the folder has files nevertheless, the
                 // start is refused, because creating a new storage would delete these files.
@@ -299,7 +301,7 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
         // A directory that lacks the file `own-storage` is refused if it has unknown files. These files might
         // belong to a `FileStorage` that has lost its file `identity`. If the node started, `tidy` would
         // remove them as leftovers of an import.
-        let is_ours = |name: &str| [FOLDER, STATE, OWNER_TEMPORARY].contains(&name);
+        let is_ours = |name: &str| [FOLDER, STATE, OWNER_TEMPORARY, SERVICE].contains(&name);
         let others: Vec<_> = names.iter().filter(|name| !is_ours(name)).cloned().collect();
         refuse_unknown(path, &others, false)?;
     }

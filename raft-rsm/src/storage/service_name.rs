@@ -1,0 +1,106 @@
+//! The file that names the service whose data a directory or a backup holds.
+//!
+//! Invariant: a program stores its name only in a new directory, or after it has applied the whole log. Otherwise
+//! one mistaken start on data without a name would lock the right program out.
+//!
+//! A node can run without the file, because earlier releases do not write it. A damaged file counts as missing.
+//!
+//! ```text
+//! inventory
+//! checksum fddcbe40
+//! ```
+
+use std::io;
+use std::path::Path;
+
+use super::StorageError;
+use super::fs::{FileSystem, create_anew, read_file};
+use crate::Quoted;
+
+/// The file is not hidden, so that `rm -r DIR/*` removes it, and a backup can list it.
+pub(crate) const SERVICE: &str = "service";
+
+/// A longer file counts as damaged.
+const FILE_BYTES_MAX: u64 = 64 * 1024;
+
+pub(super) fn render(name: &str) -> String {
+    format!("{name}\nchecksum {:08x}\n", crc32fast::hash(format!("{name}\n").as_bytes()))
+}
+
+fn parse(bytes: &[u8]) -> Option<String> {
+    let text = str::from_utf8(bytes).ok()?;
+    let (name, _) = text.rsplit_once("\nchecksum ")?;
+    (render(name) == text).then(|| name.to_owned())
+}
+
+/// Returns `None` if the file in `dir` is missing, unreadable or damaged. The call blocks.
+pub(crate) fn read(fs: &dyn FileSystem, dir: &Path) -> Option<String> {
+    parse(&read_file(fs, &dir.join(SERVICE), FILE_BYTES_MAX).ok()?)
+}
+
+/// Stores `name` durably. The call blocks.
+pub(super) fn write(fs: &dyn FileSystem, dir: &Path, name: &str) -> io::Result<()> {
+    let file = create_anew(fs, &dir.join(SERVICE))?;
+    file.write_at(render(name).as_bytes(), 0)?;
+    file.sync()?;
+    fs.sync_dir(dir)
+}
+
+/// Fails if the data directory `dir` belongs to another service than `own`. Otherwise returns the stored name. The
+/// call blocks.
+pub(crate) fn check(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    own: Option<&str>,
+) -> Result<Option<String>, StorageError> {
+    let stored = read(fs, dir);
+    compare(dir, stored.as_deref(), own, false).map(|()| stored)
+}
+
+/// Fails if both the data in `dir` and the program have a name, and the names differ.
+pub(super) fn compare(
+    dir: &Path,
+    stored: Option<&str>,
+    own: Option<&str>,
+    is_backup: bool,
+) -> Result<(), StorageError> {
+    let Some((stored, own)) = stored.zip(own).filter(|(stored, own)| stored != own) else {
+        return Ok(());
+    };
+    let remedy = if is_backup {
+        "use a backup of this program's service; if you have renamed the service, see docs/storage.md"
+    } else {
+        "give this program a data directory of its own; only if you have renamed the service, delete the \
+         file 'service' in this directory"
+    };
+    let problem = format!(
+        "it belongs to the service {}, but this program is the service {}; {remedy}",
+        Quoted(stored),
+        Quoted(own)
+    );
+    Err(StorageError::refused(dir, problem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_keeps_its_bytes_and_any_name() {
+        assert_eq!(render("inventory"), "inventory\nchecksum fddcbe40\n");
+        for name in ["", "shard controller", "a\nchecksum 00000000\n"] {
+            assert_eq!(parse(render(name).as_bytes()).as_deref(), Some(name));
+        }
+    }
+
+    #[test]
+    fn cut_or_changed_file_names_no_service() {
+        let bytes = render("inventory").into_bytes();
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert_eq!(parse(&changed), None);
+            assert_eq!(parse(&bytes[..at]), None);
+        }
+    }
+}
