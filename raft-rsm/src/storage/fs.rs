@@ -43,8 +43,10 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// [`io::ErrorKind::NotFound`], and any other error of the operating system.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
 
-    /// Like [`FileSystem::open`], but may succeed for a file that this process cannot write.
-    #[doc(hidden)]
+    /// Like [`FileSystem::open`], but may succeed for a file that this process cannot write. Default: calls `open`.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::NotFound`], and any other error of the operating system.
     fn open_to_read(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         self.open(path)
     }

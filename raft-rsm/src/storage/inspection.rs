@@ -182,8 +182,11 @@ impl Inspection {
         self.log.read(first, last, bytes_max)
     }
 
-    /// Fails if the data belongs to a service other than `own`.
-    #[doc(hidden)]
+    /// Compares the stored [name of the service](crate::StateMachine::service_name) with `own`. Call this before you
+    /// restore a backup. If either side has no name, the call succeeds.
+    ///
+    /// # Errors
+    /// The data belongs to another service. The error has both names.
     pub fn check_service(&self, own: Option<&str>) -> Result<(), StorageError> {
         service_name::compare(&self.dir, self.service.as_deref(), own, self.owner.has_file_list)
     }

@@ -19,6 +19,7 @@ use crate::Quoted;
 
 /// The file is not hidden, so that `rm -r DIR/*` removes it, and a backup can list it.
 pub(crate) const SERVICE: &str = "service";
+const TEMPORARY: &str = ".service.new";
 
 /// A longer file counts as damaged.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -38,11 +39,19 @@ pub(crate) fn read(fs: &dyn FileSystem, dir: &Path) -> Option<String> {
     parse(&read_file(fs, &dir.join(SERVICE), FILE_BYTES_MAX).ok()?)
 }
 
-/// Stores `name` durably. The call blocks.
+/// Stores `name` durably. The call blocks. It replaces no file, because earlier releases let a user keep a file or a
+/// folder with this name in the data directory.
 pub(super) fn write(fs: &dyn FileSystem, dir: &Path, name: &str) -> io::Result<()> {
-    let file = create_anew(fs, &dir.join(SERVICE))?;
+    if fs.list(dir)?.iter().any(|it| it == SERVICE) {
+        let problem = "the file 'service' is damaged or not the node's own; move it away";
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
+    }
+    let temporary = dir.join(TEMPORARY);
+    let file = create_anew(fs, &temporary)?;
     file.write_at(render(name).as_bytes(), 0)?;
     file.sync()?;
+    drop(file);
+    fs.rename(&temporary, &dir.join(SERVICE))?;
     fs.sync_dir(dir)
 }
 
@@ -84,6 +93,7 @@ pub(super) fn compare(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::fs::StdFileSystem;
 
     #[test]
     fn file_keeps_its_bytes_and_any_name() {
@@ -91,6 +101,18 @@ mod tests {
         for name in ["", "shard controller", "a\nchecksum 00000000\n"] {
             assert_eq!(parse(render(name).as_bytes()).as_deref(), Some(name));
         }
+    }
+
+    #[test]
+    fn users_file_of_the_same_name_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(SERVICE);
+        std::fs::write(&path, "notes").unwrap();
+        assert!(write(&StdFileSystem, dir.path(), "inventory").is_err());
+        assert_eq!(std::fs::read(&path).unwrap(), b"notes");
+        std::fs::remove_file(path).unwrap();
+        write(&StdFileSystem, dir.path(), "inventory").unwrap();
+        assert_eq!(read(&StdFileSystem, dir.path()).as_deref(), Some("inventory"));
     }
 
     #[test]

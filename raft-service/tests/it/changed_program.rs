@@ -1,5 +1,8 @@
 //! A rollout of a stricter `apply`, under load, and under a supervisor that restarts each process that ends.
 
+#[cfg(unix)]
+mod manual;
+
 use std::process::Command;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
@@ -26,13 +29,19 @@ struct Supervisor {
     nodes: Vec<Supervised>,
     site: ProcessCluster,
     client: Client<Counter>,
+    /// The options of all nodes.
+    options: &'static str,
 }
 
 impl Supervisor {
     fn new(count: usize) -> Supervisor {
+        Supervisor::with_options(count, " --divergence-check-entries 16")
+    }
+
+    fn with_options(count: usize, options: &'static str) -> Supervisor {
         let site = ProcessCluster::with_directories(count);
         let client = connect_options(site.members.parse::<Cluster>().unwrap()).connect();
-        let mut supervisor = Supervisor { nodes: Vec::new(), site, client };
+        let mut supervisor = Supervisor { nodes: Vec::new(), site, client, options };
         (1..=count).for_each(|id| supervisor.deploy(id, false, ""));
         supervisor.wait_until_safe();
         supervisor
@@ -47,8 +56,9 @@ impl Supervisor {
         // Node 3 must not lead, because a stricter leader gives wrong responses until it is outvoted.
         let timeout_ms = if id == 3 { 3000 } else { 500 };
         let mut command = self.site.node_command(id, &format!(
-            "--auto --divergence-check-entries 16 --heartbeat-ms 100 --election-timeout-ms {timeout_ms} --priority {}{options}",
+            "--auto --heartbeat-ms 100 --election-timeout-ms {timeout_ms} --priority {}{}{options}",
             u8::from(id != 3),
+            self.options,
         ));
         command.envs(is_strict.then_some((STRICT, "1")));
         self.site.spawn(id, &mut command);

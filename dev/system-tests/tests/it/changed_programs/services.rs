@@ -145,10 +145,12 @@ fn service_is_renamed_by_deleting_the_file() {
 }
 
 #[test]
-fn damaged_name_is_replaced() {
+fn damaged_name_refuses_nothing_and_can_be_deleted() {
     let site = stopped::<Apples>(Kind::Files);
     let intact = fs::read_to_string(site.path("1/service")).unwrap();
     fs::write(site.path("1/service"), intact.replace("apples", "applet")).unwrap();
+    run::<Apples>(&site);
+    fs::remove_file(site.path("1/service")).unwrap();
     run::<Apples>(&site);
     wait_until("the name", || {
         fs::read_to_string(site.path("1/service")).is_ok_and(|it| it == intact)
