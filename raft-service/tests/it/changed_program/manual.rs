@@ -22,7 +22,10 @@ sleep() { echo sleep; read -r done; }
 
 fn loop_of_the_manual() -> &'static str {
     let blocks = include_str!("../../../../docs/upgrades.md").split("```");
-    blocks.filter_map(|block| block.strip_prefix("sh\n")).find(|it| it.contains("upgrade_node")).unwrap()
+    blocks
+        .filter_map(|block| block.strip_prefix("sh\n"))
+        .find(|it| it.contains("upgrade_node"))
+        .unwrap()
 }
 
 /// Returns the nodes that the loop has upgraded, and its exit code. Each upgrade ends with a command that the
@@ -30,7 +33,9 @@ fn loop_of_the_manual() -> &'static str {
 fn roll_out(cluster: &mut Supervisor, is_strict: bool) -> (Vec<usize>, i32) {
     let mut command = cluster.site.test_dir().command("sh");
     command.args(["-c", &[FUNCTIONS, loop_of_the_manual()].concat()]);
-    command.env("RAFTCTL", env!("CARGO_BIN_EXE_raftctl")).env("RAFT_CLUSTER", &cluster.site.members);
+    command
+        .env("RAFTCTL", env!("CARGO_BIN_EXE_raftctl"))
+        .env("RAFT_CLUSTER", &cluster.site.members);
     let mut shell = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
     let mut upgraded = Vec::new();
     for line in (0..).map(|number| shell.line(number)).take_while(|line| line != "exit") {
