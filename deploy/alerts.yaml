@@ -64,7 +64,7 @@ groups:
         expr: raft_diverged == 1
         labels: {severity: critical}
         annotations:
-          summary: Another node has a different state than this one.
+          summary: Another node has other responses or another state than this one.
           manual: docs/troubleshooting.md#a-node-stops-by-itself
 
       - alert: RaftResponsesDiffer

@@ -519,9 +519,10 @@ fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) 
     format!(
         "this replica has diverged from the majority {place} (its checksum is {own:08x}, that of the majority is \
          {majority:08x}), and stays out until its state agrees again; if a rollout is under way, start the previous \
-         program on each node that has the new one; if that does not help, a snapshot or a database has the wrong \
-         state, the state machine is not deterministic, or the memory or the disk is damaged: move this node's data \
-         directory away and keep it, because it may have the only right state, and let the node join again with an \
-         empty disk; on a host, keep the directory, and `place` only this group elsewhere"
+         program on each node that has the new one; if responses depend on a clock or on the order of a hash table, \
+         start all nodes with `--divergence-check-entries 0` until you have corrected that; otherwise, or if that \
+         does not help, the node's stored state is wrong or its memory is damaged: move its data directory away and \
+         keep it, because it may have the only right state, and let the node join again with an empty disk; on a \
+         host, keep the directory, and `place` only this group elsewhere"
     )
 }

@@ -53,10 +53,8 @@ pub struct Status {
     pub incarnation: Incarnation,
     /// The node to which this leader is transferring leadership, if a transfer is in progress.
     pub transferring: Option<NodeId>,
-    /// Another member whose state differs from the state of this node. The value is cleared when
-    /// that member is removed, or when this node restores a snapshot or restarts.
-    ///
-    /// It is also cleared when that member has rebuilt its state, and agrees with this node again.
+    /// Another member whose responses or state differ from those of this node. The value is cleared when that member
+    /// agrees with this node again or is removed. A restart of either node, or a restored snapshot, may clear it too.
     pub diverged: Option<Divergence>,
     /// How many packets, snapshots and requests the node has refused or dropped since it started.
     pub refused: Refused,
@@ -162,7 +160,7 @@ pub struct Status {
     pub overload: Option<Box<Overload>>,
     /// The latest index at which the node has compared its responses with those of all other voters, with any result.
     /// So [`Status::outvoted`] covers the entries up to it. The index follows `applied` within about a second.
-    /// `None` if the node makes no such comparison, as on a host, or on the day of an
+    /// `None` if the node makes no such comparison, as on a host, or after an
     /// [accepted change](crate::Options::accept_change). Releases up to 0.1.5 send `None`.
     #[serde(default, with = "crate::Since::<8>")]
     pub responses_compared: Option<LogIndex>,
@@ -392,7 +390,7 @@ impl Remembered {
 pub struct Divergence {
     /// The id of the other replica.
     pub peer: NodeId,
-    /// The first index at which a comparison found a difference. The cause is at or before this
+    /// An index at which a comparison found a difference. The cause is at or before this
     /// index.
     pub index: LogIndex,
 }

@@ -65,6 +65,7 @@ mod scan;
 pub(crate) mod service_name;
 pub(crate) mod snapshots;
 mod state_folder;
+mod trial_report;
 pub(crate) mod wal;
 pub(crate) mod zeroes;
 
@@ -95,10 +96,10 @@ use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 #[cfg(feature = "redb")]
 pub use redb::RedbStorage;
 pub(crate) use state_folder::StateFolder;
+pub use trial_report::TrialReport;
 
 use crate::codec::image::{STUB, STUB_BYTES};
 pub use crate::error::StorageError;
-pub use crate::replica::applier::trial::TrialReport;
 use crate::runtime::Job;
 
 /// The log, the hard state and the snapshots of one node.

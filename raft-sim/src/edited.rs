@@ -24,7 +24,7 @@ pub(crate) struct Conduct {
     /// Whether the node's latest state is wrong.
     pub(crate) is_wrong: bool,
     /// Whether the node has ever run the changed program.
-    has_run_changed: bool,
+    pub(crate) has_run_changed: bool,
     /// Whether the node has restored a wrong state although it had only ever run the previous program.
     pub(crate) has_taken_wrong_state: bool,
     /// Whether the changed program has restored a state in which the previous one had applied the affected command.

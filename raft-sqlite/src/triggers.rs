@@ -44,7 +44,9 @@ pub(crate) fn unavoidable_refusals(
         let head = Vec::from_iter(tokens(head));
         let (head, when) = split_before(&head, &["WHEN"]);
         let has = |keyword| head.iter().any(|it| it.is_keyword(keyword));
-        if !has(event) || (has("OF") && !has("INSTEAD")) {
+        let names_columns =
+            head.windows(2).any(|it| it[0].is_keyword("UPDATE") && it[1].is_keyword("OF"));
+        if !has(event) || names_columns {
             continue;
         }
         let row = match (event, has("AFTER")) {
@@ -86,7 +88,9 @@ impl Trigger<'_> {
         if words.get(1).is_some_and(|it| it.is_keyword("OR")) {
             words.drain(1..words.len().min(3));
         }
-        let (words, _upsert) = split_before(&words, &["CONFLICT"]);
+        let upsert =
+            words.windows(2).position(|it| it[0].is_keyword("ON") && it[1].is_keyword("CONFLICT"));
+        let words = &words[..upsert.unwrap_or(words.len())];
         let mut found = self.refusals_in(words);
         if let [_, into, target, Token::Mark('('), rest @ ..] = words
             && into.is_keyword("INTO")
@@ -129,6 +133,8 @@ impl Trigger<'_> {
         let table = match (front, source) {
             _ if filter.is_empty() => return true,
             ([update, table, ..], []) if update.is_keyword("UPDATE") => table,
+            // `UPDATE ... FROM` is a join.
+            ([update, ..], _) if update.is_keyword("UPDATE") => return false,
             (_, [from, table] | [from, table, _] | [from, table, _, _])
                 if from.is_keyword("FROM") && source[2..].iter().all(|it| it.name().is_some()) =>
             {

@@ -166,16 +166,17 @@ impl Node<'_, '_> {
             self.say(Kind::Repairing, &Trouble::Repairing.to_string(), remedy);
         }
         if let Some(Divergence { peer, index, .. }) = status.diverged {
-            let problem =
-                format!("node {id} and node {peer} have different states at index {index}");
+            let problem = format!(
+                "node {id} and node {peer} have different responses or states at index {index}"
+            );
             self.add(Kind::Diverged, peer, &problem, "see their logs, and docs/troubleshooting.md");
         }
         if let Some(index) = status.replay_differs_at {
             let text = format!(
                 "has given other responses in its replay than in their first run, at or before index {index}"
             );
-            let remedy = "start the previous program before the next snapshot; if this program is the right one, restart \
-                          the node; see docs/upgrade-checks.md";
+            let remedy = "if you have just gone back to this program, restart the node once more; otherwise start the \
+                          previous program before the next snapshot; see docs/upgrade-checks.md";
             self.say(Kind::ReplayDiffers, &text, remedy);
         }
         if let Some(refusal) = &status.snapshot_refusal {
@@ -230,7 +231,8 @@ impl Node<'_, '_> {
         if let Some(reporter) = self.judge.outvoted_reporter(id) {
             let remedy = "halt any rollout, and start the previous program on each node that has the new one; if that \
                           does not help, move its data directory away, and let it join with an empty disk; for a \
-                          deliberate change, see docs/upgrade-checks.md";
+                          deliberate change, or responses that depend on a clock or a hash order, see \
+                          docs/upgrade-checks.md instead";
             let problem =
                 format!("node {id} was outvoted: its responses differ from those of the majority");
             self.add(Kind::Outvoted, reporter, &problem, remedy);

@@ -76,7 +76,7 @@ pub(crate) struct ProgramCheck {
     pub(crate) was_found: bool,
     /// Whether the operator has accepted a change for this start.
     pub(crate) is_accepted: bool,
-    /// For this time after the start, an accepted change keeps the node out of all comparisons.
+    /// For this time after the start, the node exchanges no checksums, because it has accepted a change.
     pub(crate) accepted_for: Duration,
     /// The commands of this program.
     pub(crate) commands: CommandShapes,

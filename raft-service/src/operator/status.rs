@@ -43,7 +43,7 @@ means only that a node has given its status. The exit code is 2 if none has.
 With --check, exit code 0 means that it is safe to stop one node: there is one leader, no joint configuration is in \
 force, and each voter is in contact with the leader, can serve, is not outvoted, and has applied all that was committed when the check began. \
 Otherwise the exit code is 1. A voter is outvoted if its responses differ from those of a majority, so the check first waits \
-until the voters have compared them. One or two voters pass under the same conditions, although such a cluster takes no commands \
+until the voters have compared them. After 5 s, it passes with a warning. One or two voters pass under the same conditions, although such a cluster takes no commands \
 while a voter is stopped.")]
 pub(super) struct StatusArgs {
     #[command(flatten)]

@@ -88,7 +88,7 @@ fn trial_of_trigger(definition: &str) -> Option<String> {
         type Answer = ();
 
         const MIGRATIONS: &[&str] = &[
-            "CREATE TABLE users (id INTEGER PRIMARY KEY, name, boss, token); INSERT INTO users (name) VALUES ('Ada');
+            "CREATE TABLE users (id INTEGER PRIMARY KEY, name, boss, token, conflict); INSERT INTO users (name) VALUES ('Ada');
              CREATE TABLE pairs (a, b, token, PRIMARY KEY (a, b)) WITHOUT ROWID",
             "",
         ];
@@ -178,6 +178,9 @@ fn trigger_with_a_real_condition_passes_its_trial() {
         "AFTER INSERT ON users BEGIN INSERT INTO audit (user) SELECT 1 WHERE new.boss",
         "BEFORE INSERT ON users BEGIN UPDATE users SET token = random() WHERE id = new.id",
         "AFTER DELETE ON users BEGIN UPDATE users SET token = random() WHERE id = old.id",
+        "INSTEAD OF UPDATE OF name ON names BEGIN INSERT INTO users (token) VALUES (random())",
+        "AFTER INSERT ON users BEGIN UPDATE users SET token = random(), conflict = 0 WHERE id = new.id AND name = 'a'",
+        "AFTER INSERT ON users BEGIN UPDATE audit SET user = random() FROM users WHERE audit.id = new.id",
         "AFTER UPDATE OF boss ON users BEGIN UPDATE users SET token = random() WHERE id = new.id",
         "AFTER UPDATE ON users BEGIN UPDATE users SET token = random() WHERE id = new.id AND name = old.name",
     ];
@@ -194,7 +197,7 @@ fn trigger_with_a_real_condition_passes_its_trial() {
 fn failing_trigger_in_force_holds_up_no_start_or_upgrade() {
     const FAILING: &str = "CREATE TRIGGER token AFTER INSERT ON notes BEGIN
         UPDATE notes SET text = random() WHERE id = new.id; END";
-    migrations!(Kept: NOTES, FAILING, "CREATE TABLE other (id)");
+    migrations!(Kept: NOTES, FAILING, "ALTER TABLE notes RENAME TO other");
     let dir = tempfile::tempdir().unwrap();
     let mut machine = Sqlite::<Kept>::default();
     machine.open(Some(dir.path())).unwrap();

@@ -17,8 +17,8 @@ use crate::storage::baseline::Recorded;
 use crate::versions;
 
 /// The node cannot tell these cases from a wrong program.
-const OTHER_CAUSES: &str = "if you are going back after a finished rollout, start the later program again, take a \
-                            snapshot on all nodes, and go back then; if the program is unchanged, its responses \
+const OTHER_CAUSES: &str = "if you are going back after a finished rollout, start the later program again, stop \
+                            the clients, take a snapshot on all nodes, and then go back on all nodes; if the program is unchanged, its responses \
                             depend on a clock or on the order of a hash table, so start all nodes with \
                             `--divergence-check-entries 0` (`Options::divergence_check_entries`) until you have \
                             corrected that";

@@ -4,7 +4,7 @@
 //! effects as in a node. A machine with a database must get no entry and no image, because its database may
 //! be the one that a node uses.
 
-mod report;
+mod checksum;
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -13,8 +13,7 @@ use std::sync::Arc;
 
 use raft_core::{Applies, Configuration, Entry, LogIndex, NodeId, SnapshotMeta};
 
-use self::report::ImageChecksum;
-pub use self::report::TrialReport;
+use self::checksum::ImageChecksum;
 use super::{Applier, Shared};
 use crate::codec::image::STUB_BYTES;
 use crate::codec::shape;
@@ -27,7 +26,7 @@ use crate::replica::program_check::{Acceptance, ProgramCheck};
 use crate::replica::tasks::Tasks;
 use crate::runtime::ThreadRuntime;
 use crate::storage::export::{Original, STEP_BYTES};
-use crate::storage::{Inspection, MemoryStorage, StorageError};
+use crate::storage::{Inspection, MemoryStorage, StorageError, TrialReport};
 use crate::sync::lock;
 use crate::{Options, Quoted, StateMachine, versions, with_causes};
 

@@ -26,6 +26,7 @@ const RESTARTED: u64 = 0xf0 << 56;
 const OUTVOTED: u64 = 0xf1 << 56;
 const RESPONSES_QUESTION: u64 = 0xf2 << 56;
 const RESPONSES_ANSWER: u64 = 0xf3 << 56;
+const TENTATIVE_QUESTION: u64 = 0xf4 << 56;
 /// The 2^33 indexes from this one on encode [`SupportedVersions`]. The index is `PROGRAM + 2^17 * migrations +
 /// 2 * library`, plus 1 if `holds_library_back` is set. Release 0.1.3 reads `migrations` as a part of a high
 /// library version. That is harmless, because it activates no version above its own.
@@ -92,6 +93,8 @@ pub(crate) enum PeerMessage {
     /// A checksum for the sender's baseline. It stops no node. The receiver answers with its own checksum.
     ResponsesQuestion(ChecksumPoint),
     ResponsesAnswer(ChecksumPoint),
+    /// Like `ResponsesQuestion`, but the sender has accepted a change, so the receiver ignores a checksum that differs.
+    TentativeQuestion(ChecksumPoint),
     /// Asks for the receiver's state machine version and library version.
     VersionQuestion {
         /// Whether the sender can read all of [`SupportedVersions`]. If not, the answer must be
@@ -164,6 +167,7 @@ impl PeerMessage {
                     OUTVOTED => PeerMessage::Outvoted(point),
                     RESPONSES_QUESTION => PeerMessage::ResponsesQuestion(point),
                     RESPONSES_ANSWER => PeerMessage::ResponsesAnswer(point),
+                    TENTATIVE_QUESTION => PeerMessage::TentativeQuestion(point),
                     _ => PeerMessage::Checksum(ChecksumPoint { index, checksum }),
                 }
             }
@@ -181,6 +185,9 @@ impl PeerMessage {
                 (tagged(RESPONSES_QUESTION, it.index), it.checksum)
             }
             PeerMessage::ResponsesAnswer(it) => (tagged(RESPONSES_ANSWER, it.index), it.checksum),
+            PeerMessage::TentativeQuestion(it) => {
+                (tagged(TENTATIVE_QUESTION, it.index), it.checksum)
+            }
             PeerMessage::VersionQuestion { knows_programs } => {
                 (VERSION_QUESTION, if knows_programs { KNOWS_PROGRAMS } else { 1 })
             }
@@ -229,6 +236,7 @@ mod tests {
             (PeerMessage::Outvoted(point), 0xf100_0000_0000_0009, 7),
             (PeerMessage::ResponsesQuestion(point), 0xf200_0000_0000_0009, 7),
             (PeerMessage::ResponsesAnswer(point), 0xf300_0000_0000_0009, 7),
+            (PeerMessage::TentativeQuestion(point), 0xf400_0000_0000_0009, 7),
             (PeerMessage::VersionQuestion { knows_programs: false }, u64::MAX, 1),
             (PeerMessage::VersionQuestion { knows_programs: true }, u64::MAX, u32::MAX),
             (PeerMessage::VersionAnswer(SupportedVersions::released(3)), u64::MAX - 1, 3),

@@ -76,15 +76,14 @@ impl Story {
             for id in &changed {
                 self.restart(*id, false).await;
             }
-            self.propose(Command::Plain).await;
             self.guard.count("accepted changes that were taken back");
-            return Ok(());
+        } else {
+            for id in &old {
+                self.restart_accepting(*id, value).await;
+                self.work_with_affected_command().await;
+            }
+            self.guard.count("accepted changes");
         }
-        for id in &old {
-            self.restart_accepting(*id, value).await;
-            self.work_with_affected_command().await;
-        }
-        self.all_run_unlisted(members).await?;
         // The nodes may have replayed from different snapshots, so their checksums may still differ.
         for id in self.cluster.running() {
             self.cluster.stop(id).await;
@@ -93,7 +92,10 @@ impl Story {
         self.cluster.sleep(VALUE_EXPIRES).await;
         self.heal().await;
         self.work_with_affected_command().await;
-        self.guard.count("accepted changes");
+        // An old node that has got the snapshot of a changed one has not used the value, and so may be outvoted.
+        if self.guard.any_conduct(|it| it.has_taken_wrong_state && !it.has_run_changed) {
+            return Ok(());
+        }
         self.all_run_unlisted(members).await
     }
 

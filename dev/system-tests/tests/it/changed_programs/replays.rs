@@ -75,6 +75,15 @@ fn changed_replay_of_a_single_node_is_a_warning() {
     site.wait_for(&[1], |status| status.replay_differs_at.is_some());
     site.add(1);
     site.all_show(2);
+
+    site.run(&[1], First);
+    site.all_show(LARGE + 2);
+    site.wait_for(&[1], |status| status.replay_differs_at.is_none());
+    site.add(0);
+    site.run(&[1], Reworded);
+    site.all_show(LARGE + 2);
+    site.add(0);
+    assert!(site.nodes[&1].status().replay_differs_at.is_some());
 }
 
 #[test]
@@ -184,7 +193,7 @@ fn finished_rollout_is_taken_back_as_the_refusal_says() {
     site.add(LARGE);
     site.wait_for_protection(&ALL, First);
     refuse(&mut site, &[3], First);
-    assert!(site.problem(3).contains("start the later program again, take a snapshot"));
+    assert!(site.problem(3).contains("start the later program again, stop the clients"));
     site.run(&[3], Stricter);
     site.all_show(1);
     for node in site.nodes.values() {

@@ -261,7 +261,7 @@ fn refused_response_is_corrected_by_a_new_command() {
     if reason.contains("gives other responses") {
         assert_says(&reason, &["start the previous program"]);
     } else {
-        assert_says(&reason, &["has diverged", "start the previous program; otherwise"]);
+        assert_says(&reason, &["has diverged", "start the previous program on each node"]);
     }
 
     let site = upgrade(site);

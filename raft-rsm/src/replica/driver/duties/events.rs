@@ -128,6 +128,7 @@ impl Duties {
             | PeerMessage::Outvoted(_)
             | PeerMessage::ResponsesQuestion(_)
             | PeerMessage::ResponsesAnswer(_)
+            | PeerMessage::TentativeQuestion(_)
                 if !is_member => {}
             PeerMessage::Restarted(first) => {
                 self.divergence(state).peer_restarted(from, first, state);
@@ -141,10 +142,17 @@ impl Duties {
             }
             // The operator has let this node return, so the sender may forget the divergence.
             PeerMessage::Outvoted(majority) => state.send(from, PeerMessage::Checksum(majority)),
-            PeerMessage::ResponsesQuestion(told) | PeerMessage::ResponsesAnswer(told) => {
-                let own = self.recording.as_mut().and_then(|it| it.hear(from, told, state));
-                if let (Some(own), PeerMessage::ResponsesQuestion(_)) = (own, message) {
+            PeerMessage::ResponsesQuestion(told) | PeerMessage::TentativeQuestion(told) => {
+                let is_tentative = matches!(message, PeerMessage::TentativeQuestion(_));
+                if let Some(recording) = &mut self.recording
+                    && let Some(own) = recording.hear(from, told, is_tentative, state)
+                {
                     state.send(from, PeerMessage::ResponsesAnswer(own));
+                }
+            }
+            PeerMessage::ResponsesAnswer(told) => {
+                if let Some(recording) = &mut self.recording {
+                    recording.hear(from, told, false, state);
                 }
             }
             PeerMessage::VersionQuestion { knows_programs } => {
@@ -300,6 +308,9 @@ impl Duties {
 
     pub(crate) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &mut State) {
         self.divergence(state).restored(last.index, state);
+        if let Some(recording) = &mut self.recording {
+            recording.restored();
+        }
         self.snapshots.restored(last, image_bytes, state);
     }
 

@@ -44,6 +44,8 @@ pub(super) struct Recording {
     commands: Option<CommandShapes>,
     /// The last applied entry with its checksum, until it is recorded.
     latest: Option<(EntryId, u32)>,
+    /// Whether the present state is known to have a checksum. A snapshot of a node without the check has none.
+    has_checksum: bool,
     applied_at_last_step: LogIndex,
     /// The result of the exchange, as of the latest run.
     outcome: Outcome,
@@ -79,6 +81,7 @@ impl Recording {
             last_at_start: state.node.last().index,
             commands: Some(check.commands.clone()),
             latest: None,
+            has_checksum: false,
             applied_at_last_step: LogIndex::ZERO,
             outcome: Outcome::default(),
             was_disputed: !check.baseline.differing.is_empty() || check.baseline.outvoted.is_some(),
@@ -105,14 +108,15 @@ impl Recording {
     /// Adds to the fields that [`DivergenceCheck::publish`] has set.
     pub(super) fn publish(&self, status: &mut Status, state: &State) {
         let Outcome { compared, differing, minority, .. } = &self.outcome;
-        let takes_part = state.options.divergence_check_entries > 0 && !self.is_silent(state);
+        let is_accepting = self.baseline.accepted.is_some_and(|it| it.agreed_at.is_none());
+        let takes_part = self.has_checksum && !is_accepting && !self.is_silent(state);
         status.responses_compared = takes_part.then_some(*compared);
         // After a rollback, the replay must differ from the run of the wrong program.
         status.replay_differs_at = self.confirmations.differs_at.filter(|_| !self.is_dispute_over);
-        status.diverged = status.diverged.or(differing.filter(|it| !self.tolerates(it.index)));
-        for it in minority.iter().filter(|it| !self.tolerates(it.index)) {
-            if let Err(at) = status.outvoted.binary_search(&it.peer) {
-                status.outvoted.insert(at, it.peer);
+        status.diverged = status.diverged.or(*differing);
+        for id in minority {
+            if let Err(at) = status.outvoted.binary_search(id) {
+                status.outvoted.insert(at, *id);
             }
         }
     }
@@ -124,10 +128,17 @@ impl Recording {
     pub(super) fn applied(&mut self, last: EntryId, checksum: Option<u32>) {
         self.latest = checksum.map(|checksum| (last, checksum));
         self.is_active |= checksum.is_some();
+        self.has_checksum |= checksum.is_some();
+    }
+
+    /// A snapshot has replaced the state.
+    pub(super) fn restored(&mut self) {
+        self.has_checksum = false;
     }
 
     pub(super) fn record(&mut self, id: EntryId, checksum: u32) {
         self.confirmations.add(id, checksum);
+        self.has_checksum = true;
         self.is_active = true;
         self.is_unsaved = true;
     }
@@ -145,10 +156,14 @@ impl Recording {
     }
 
     /// Compares a member's checksum with that of this node. Returns this node's checksum, if it may be sent.
+    ///
+    /// After an accepted change, neither side learns of a difference. Otherwise the nodes that have not used the value,
+    /// such as a new member, would list the other node as outvoted.
     pub(super) fn hear(
         &mut self,
         peer: NodeId,
         told: ChecksumPoint,
+        is_tentative: bool,
         state: &State,
     ) -> Option<ChecksumPoint> {
         if state.is_unchecked() || self.is_silent(state) {
@@ -158,9 +173,13 @@ impl Recording {
         if let Some((id, checksum)) = self.latest.take_if(|(id, _)| id.index == index) {
             self.record(id, checksum);
         }
+        let own = self.confirmations.own_at(index)?;
+        if own != told && (is_tentative || self.tolerates(index)) {
+            return None;
+        }
         let members = state.node.configuration();
-        let own = self.confirmations.hear(peer, told, members)?;
         if members.is_voter(peer) {
+            self.confirmations.hear(peer, told, members);
             self.is_unsaved = true;
             if own != told {
                 self.differs(peer, index, state);
@@ -172,9 +191,6 @@ impl Recording {
     }
 
     fn differs(&mut self, peer: NodeId, index: LogIndex, state: &State) {
-        if self.tolerates(index) {
-            return;
-        }
         if let Some(latest) = self.baseline.differing.get_mut(&peer) {
             *latest = index.max(*latest);
         } else {
@@ -230,7 +246,11 @@ impl Recording {
         self.is_active = self.latest.is_some() || !questions.is_empty();
         if !self.is_silent(state) {
             for (voter, own) in questions {
-                state.send(voter, PeerMessage::ResponsesQuestion(own));
+                let question = match self.tolerates(own.index) {
+                    true => PeerMessage::TentativeQuestion(own),
+                    false => PeerMessage::ResponsesQuestion(own),
+                };
+                state.send(voter, question);
             }
         }
     }
@@ -274,6 +294,10 @@ impl Recording {
         // After a replay that has differed, the voters may confirm a wrong program. The previous one must still start.
         let own = state.node.id();
         self.baseline.differing.extend(self.confirmations.differs_at.map(|index| (own, index)));
+        // A single voter refuses no replay. But it must not take its next wrong program for another rollback.
+        if self.is_dispute_over && other_voters(state).is_empty() {
+            self.baseline.differing.clear();
+        }
         self.baseline.differing.retain(|_, index| snapshot < *index);
         state.actions.push(Action::SaveBaseline(Box::new(self.baseline.clone())));
         self.is_unsaved = false;

@@ -59,7 +59,7 @@ pub(super) struct Outcome {
     /// A voter whose latest answer differs from this node's checksum.
     pub(super) differing: Option<Divergence>,
     /// The voters that differ from a majority which agrees with this node.
-    pub(super) minority: Vec<Divergence>,
+    pub(super) minority: Vec<NodeId>,
 }
 
 pub(super) struct Confirmations {
@@ -116,23 +116,25 @@ impl Confirmations {
         }
     }
 
-    /// Returns this node's checksum at the index of `told`, if it has one.
-    pub(super) fn hear(
-        &mut self,
-        peer: NodeId,
-        told: ChecksumPoint,
-        members: &Configuration,
-    ) -> Option<ChecksumPoint> {
+    /// Returns the checksum that this run has had at `index`, if the node still knows it.
+    pub(super) fn own_at(&self, index: LogIndex) -> Option<ChecksumPoint> {
+        self.points[..self.reached_count()]
+            .iter()
+            .rfind(|it| it.index() == index)
+            .map(Point::message)
+    }
+
+    /// `peer` is another voter.
+    pub(super) fn hear(&mut self, peer: NodeId, told: ChecksumPoint, members: &Configuration) {
         let count = self.reached_count();
-        let point = self.points[..count].iter_mut().rfind(|it| it.index() == told.index)?;
-        if members.is_voter(peer) {
-            let agrees = told == point.message();
-            point.answers.retain(|(voter, _)| *voter != peer && members.is_voter(*voter));
-            point.answers.push((peer, agrees));
-            let mut voters = members.voters().iter().chain(members.outgoing());
-            point.recorded.is_confirmed |= voters.all(|it| it.id == self.id || point.agrees(it.id));
-        }
-        Some(point.message())
+        let Some(point) = self.points[..count].iter_mut().rfind(|it| it.index() == told.index)
+        else {
+            return;
+        };
+        point.answers.retain(|(voter, _)| *voter != peer && members.is_voter(*voter));
+        point.answers.push((peer, told == point.message()));
+        let mut voters = members.voters().iter().chain(members.outgoing());
+        point.recorded.is_confirmed |= voters.all(|it| it.id == self.id || point.agrees(it.id));
     }
 
     /// Returns the questions for the latest point and for the resets. `voters` are the other voters.
@@ -177,7 +179,7 @@ impl Confirmations {
             let mut differences = recent.take_while(|point| !point.agrees(peer));
             let divergence = |point: &Point| Divergence { peer, index: point.index() };
             outcome.differing = outcome.differing.or(differences.clone().next().map(divergence));
-            outcome.minority.extend(differences.find(|point| has_majority(point)).map(divergence));
+            outcome.minority.extend(differences.any(has_majority).then_some(peer));
         }
         outcome
     }

@@ -45,7 +45,7 @@ impl Recorder {
     fn compares(&mut self, index: u64, checksums: [u32; 2]) {
         self.applies(index);
         for (peer, checksum) in (2..).zip(checksums) {
-            self.recording.hear(NodeId(peer), point(index, checksum), &self.state);
+            self.recording.hear(NodeId(peer), point(index, checksum), false, &self.state);
         }
     }
 
@@ -89,11 +89,11 @@ fn quiet_log_is_asked_about_until_all_voters_confirm_it() {
     let mut node = Recorder::with(Baseline::default());
     node.applies(10);
     assert_eq!(node.settles().unwrap().checksums, [recorded(10, false)]);
-    node.recording.hear(NodeId(2), point(10, 7), &node.state);
+    node.recording.hear(NodeId(2), point(10, 7), false, &node.state);
     assert_eq!(node.settles().unwrap().checksums, [recorded(10, false)]);
     assert_eq!(sent(&mut node.state), [(3, PeerMessage::ResponsesQuestion(point(10, 7))); STEPS]);
     assert_eq!(node.status().responses_compared, Some(LogIndex::ZERO));
-    node.recording.hear(NodeId(3), point(10, 7), &node.state);
+    node.recording.hear(NodeId(3), point(10, 7), false, &node.state);
     assert_eq!(node.settles().unwrap().checksums, [recorded(10, true)]);
     assert_eq!(node.status().responses_compared, Some(LogIndex(10)));
     assert!(!node.steps());
@@ -116,7 +116,7 @@ fn voter_stays_listed_while_a_later_answer_is_missing() {
     let mut node = Recorder::with(Baseline::default());
     node.compares(9, [7, 8]);
     node.applies(10);
-    node.recording.hear(NodeId(3), point(10, 8), &node.state);
+    node.recording.hear(NodeId(3), point(10, 8), false, &node.state);
     let status = node.status();
     assert_eq!((status.outvoted, status.responses_compared), (vec![NodeId(3)], Some(LogIndex(9))));
 }
@@ -188,7 +188,7 @@ fn unchecked_replay_neither_saves_nor_confirms() {
     let mut node =
         Recorder::with(Baseline { checksums: vec![recorded(10, true)], ..Baseline::default() });
     node.applies(9);
-    assert_eq!(node.recording.hear(NodeId(2), point(9, 7), &node.state), None);
+    assert_eq!(node.recording.hear(NodeId(2), point(9, 7), false, &node.state), None);
     node.settles();
     node.recording.stop(LogIndex::ZERO, None, &mut node.state);
     assert!(node.state.actions.is_empty());
@@ -213,12 +213,33 @@ fn node_compares_nothing_on_the_day_of_an_accepted_change() {
     let mut node = Recorder::with(Baseline { accepted, ..Baseline::default() });
     node.recording.silent_until = node.state.after(60 * SECOND);
     node.compares(10, [7, 7]);
-    assert_eq!(node.recording.hear(NodeId(2), point(10, 7), &node.state), None);
+    assert_eq!(node.recording.hear(NodeId(2), point(10, 7), false, &node.state), None);
     assert_eq!(node.settles().unwrap().accepted, accepted);
     assert_eq!((sent(&mut node.state), node.status().responses_compared), (vec![], None));
     node.state.now += 60 * SECOND;
     node.settles();
-    assert_eq!(sent(&mut node.state)[0], (2, PeerMessage::ResponsesQuestion(point(10, 7))));
+    assert_eq!(sent(&mut node.state)[0], (2, PeerMessage::TentativeQuestion(point(10, 7))));
+    assert_eq!(node.recording.hear(NodeId(2), point(10, 8), false, &node.state), None);
+}
+
+#[test]
+fn tentative_question_counts_only_if_it_agrees() {
+    let mut node = Recorder::with(Baseline::default());
+    node.applies(10);
+    node.recording.hear(NodeId(2), point(10, 7), false, &node.state);
+    assert_eq!(node.recording.hear(NodeId(3), point(10, 8), true, &node.state), None);
+    assert_eq!(node.status().outvoted, []);
+    assert!(node.recording.hear(NodeId(3), point(10, 7), true, &node.state).is_some());
+    assert_eq!(node.status().responses_compared, Some(LogIndex(10)));
+}
+
+#[test]
+fn state_without_a_checksum_promises_no_comparison() {
+    let mut node = Recorder::with(Baseline::default());
+    node.compares(10, [7, 7]);
+    node.recording.restored();
+    node.recording.applied(id(20), None);
+    assert_eq!(node.status().responses_compared, None);
 }
 
 #[test]
@@ -226,7 +247,7 @@ fn confirmation_needs_all_voters() {
     let members = Configuration::new((1..=5).map(NodeId), [NodeId(6)]);
     let mut confirmations = Confirmations::new(NodeId(1), std::iter::empty());
     confirmations.add(id(10), 7);
-    for (peer, checksum) in [(2, 7), (2, 7), (6, 7), (3, 8), (5, 7), (3, 7), (4, 7)] {
+    for (peer, checksum) in [(2, 7), (2, 7), (3, 8), (5, 7), (3, 7), (4, 7)] {
         confirmations.hear(NodeId(peer), point(10, checksum), &members);
         assert_eq!(confirmations.recorded().next(), Some(recorded(10, peer == 4)));
     }
@@ -235,7 +256,7 @@ fn confirmation_needs_all_voters() {
 #[test]
 fn checksum_of_an_earlier_run_confirms_nothing() {
     let mut confirmations = Confirmations::new(NodeId(1), [recorded(10, false)].into_iter());
-    assert_eq!(confirmations.hear(NodeId(2), point(10, 7), follower().node.configuration()), None);
+    assert_eq!(confirmations.own_at(LogIndex(10)), None);
     confirmations.add(id(10), 8);
     assert_eq!(confirmations.differs_at, Some(LogIndex(10)));
 }
