@@ -94,29 +94,3 @@ fn checker_reports_a_change_that_is_not_accepted() {
     let problem = (0..50).find_map(|seed| run(seed, Kind::Accepted, forget_value).err());
     assert!(problem.unwrap().contains("has stopped"));
 }
-
-#[test]
-#[ignore]
-fn sweep() {
-    let var = |name| std::env::var(name).unwrap();
-    let kind = if var("KIND") == "u" { Kind::Unfinished } else { Kind::Accepted };
-    let mut all = BTreeMap::<String, u64>::new();
-    for seed in var("FROM").parse::<u64>().unwrap()..var("TO").parse().unwrap() {
-        let bounds = Bounds::default();
-        let plan = Plan::draw(seed, &bounds).unwrap();
-        let guard = Guard::default();
-        let rollout = Rollout { kind, random: Random::new(seed), plant: |_, _| () };
-        let trace =
-            std::env::var("TRACE").ok().map(|_| -> TraceTo { Arc::new(|line| println!("{line}")) });
-        if let Err(failure) = rollout.run(&plan, &bounds.faults, &guard, trace) {
-            println!(
-                "FAIL {seed} {}",
-                failure.to_string().replace('\n', " ").chars().take(330).collect::<String>()
-            );
-        }
-        for (name, count) in guard.counts() {
-            *all.entry(name).or_default() += count;
-        }
-    }
-    println!("{all:#?}");
-}
