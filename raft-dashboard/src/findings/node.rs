@@ -9,6 +9,19 @@ use raft_rsm::{
 use super::{Finding, Judge, Kind, Severity, reason};
 use crate::labels::{catch_up_of, refused, stall_warnings};
 
+const IF_DIVERGED: &str = "if you are upgrading, start the previous program on each node that has the new one; if \
+    the responses depend on a clock or on the order of a hash table, start all nodes with --divergence-check-entries \
+    0; otherwise see docs/troubleshooting.md";
+
+const IF_OUTVOTED: &str = "if you are upgrading, start the previous program on each node that has the new one; if \
+    the responses depend on a clock or on the order of a hash table, start all nodes with --divergence-check-entries \
+    0; only if neither helps, move its data directory away and keep it, and let it join with an empty disk; see \
+    docs/upgrade-checks.md";
+
+const IF_REPLAY_DIFFERS: &str = "if you have just gone back to this program, restart the node once more; if you are \
+    upgrading, start the previous program before the next snapshot; if the responses depend on a clock or on the \
+    order of a hash table, start all nodes with --divergence-check-entries 0";
+
 /// A certificate gets a warning if it expires within this many hours.
 const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 
@@ -169,15 +182,13 @@ impl Node<'_, '_> {
             let problem = format!(
                 "node {id} and node {peer} have different responses or states at index {index}"
             );
-            self.add(Kind::Diverged, peer, &problem, "see their logs, and docs/troubleshooting.md");
+            self.add(Kind::Diverged, peer, &problem, IF_DIVERGED);
         }
         if let Some(index) = status.replay_differs_at {
             let text = format!(
                 "has given other responses in its replay than in their first run, at or before index {index}"
             );
-            let remedy = "if you have just gone back to this program, restart the node once more; otherwise start the \
-                          previous program before the next snapshot; see docs/upgrade-checks.md";
-            self.say(Kind::ReplayDiffers, &text, remedy);
+            self.say(Kind::ReplayDiffers, &text, IF_REPLAY_DIFFERS);
         }
         if let Some(refusal) = &status.snapshot_refusal {
             let text = format!("{}: {refusal}", Trouble::RefusesSnapshots);
@@ -229,13 +240,9 @@ impl Node<'_, '_> {
     fn reports_of_others(&mut self) {
         let id = self.id;
         if let Some(reporter) = self.judge.outvoted_reporter(id) {
-            let remedy = "halt any rollout, and start the previous program on each node that has the new one; if that \
-                          does not help, move its data directory away, and let it join with an empty disk; for a \
-                          deliberate change, or responses that depend on a clock or a hash order, see \
-                          docs/upgrade-checks.md instead";
             let problem =
                 format!("node {id} was outvoted: its responses differ from those of the majority");
-            self.add(Kind::Outvoted, reporter, &problem, remedy);
+            self.add(Kind::Outvoted, reporter, &problem, IF_OUTVOTED);
         }
         for status in self.judge.statuses() {
             let reporter = status.id;
@@ -300,7 +307,7 @@ pub(super) fn of_error(error: &ClientError) -> Description {
     } else if Symptom::NoData.is_in(&reason) {
         (Kind::NoData, "runs without data", "see docs/starting.md")
     } else {
-        (Kind::Unreachable, "does not answer", "check its process and the network")
+        (Kind::Unreachable, "does not answer", "check its process, its log and the network")
     };
     (kind, format!("{text} ({reason})"), remedy)
 }

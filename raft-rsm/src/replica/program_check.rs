@@ -24,6 +24,16 @@ const VARIABLE: &str = "RAFT_ACCEPT_CHANGE";
 /// A value expires, because a node that needed no restart for one change would still use it for the next one.
 const VALID_HOURS: u64 = 24;
 
+/// The first advice after a refusal or a difference.
+pub(crate) const GO_BACK: &str = "if you are upgrading, start the previous program on each node that has the new \
+                                  one, and see docs/upgrades.md";
+
+/// The advice for a difference that no change of the program explains.
+pub(crate) const UNREPEATABLE: &str = "if the program is unchanged, its responses probably depend on a clock or on \
+                                       the order of a hash table, so start all nodes with \
+                                       `--divergence-check-entries 0` (`Options::divergence_check_entries`) until \
+                                       you have corrected that";
+
 /// Judges the value of [`crate::Options::accept_change`]. The value is the hour of the refusal, because all nodes
 /// know that number, however their logs and snapshots differ. A node uses each value only once.
 #[derive(Copy, Clone, Debug)]
@@ -58,11 +68,10 @@ impl Acceptance {
     }
 
     /// Returns the advice that ends each refusal.
-    pub(crate) fn remedy(self, used: Option<Accepted>) -> String {
+    pub(crate) fn advice(self, used: Option<Accepted>) -> String {
         format!(
-            "start the previous program on each node that has the new one, and see docs/upgrades.md; if the change \
-             is deliberate, and leaves the meaning of the stored data as it is, start all nodes with the new program \
-             and {VARIABLE}={} (`Options::accept_change`)",
+            "only if both programs build the same state from the stored data, as with a reworded error, start all \
+             nodes with the new program and {VARIABLE}={} (`Options::accept_change`)",
             self.next_value(used)
         )
     }
@@ -82,7 +91,8 @@ pub(crate) struct ProgramCheck {
     pub(crate) commands: CommandShapes,
     /// A change of the commands that may explain a later error of decoding.
     pub(crate) command_change: Option<String>,
-    pub(crate) remedy: String,
+    /// The result of [`Acceptance::advice`].
+    pub(crate) how_to_accept: String,
 }
 
 impl ProgramCheck {
@@ -106,11 +116,11 @@ impl ProgramCheck {
             baseline = Baseline { accepted, ..Baseline::default() };
         }
         baseline.incarnation = Some(log.incarnation);
-        let remedy = acceptance.remedy(baseline.accepted);
+        let how_to_accept = acceptance.advice(baseline.accepted);
         let changes = commands.changes_since(&baseline.commands);
         if let Some(place) = changes.misread {
             return Err(format!(
-                "this program has changed the type of its commands: {place}; {remedy}"
+                "this program has changed the type of its commands: {place}; {GO_BACK}; {how_to_accept}"
             ));
         }
         if let Some(place) = changes.grown {
@@ -127,7 +137,7 @@ impl ProgramCheck {
             is_accepted: value.is_some(),
             commands,
             command_change: changes.other,
-            remedy,
+            how_to_accept,
         })
     }
 

@@ -79,8 +79,8 @@ pub(super) fn compare(
     let remedy = if is_backup {
         "use a backup of this program's service; if you have renamed the service, see docs/storage.md"
     } else {
-        "give this program a data directory of its own; only if you have renamed the service, or had \
-         started the other one here by mistake, delete the file 'service' in this directory"
+        "give this program a data directory of its own; delete the file 'service' in this directory only \
+         if the data really belongs to this program, for example after you have renamed the service"
     };
     let problem = format!(
         "it belongs to the service {}, but this program is the service {}; {remedy}",

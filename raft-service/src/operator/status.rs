@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raft_dashboard::findings::{Finding, Kind, Severity};
-use raft_rsm::raft_core::{Member, NodeId};
+use raft_rsm::raft_core::{LogIndex, NodeId};
 use raft_rsm::{ClientError, ClusterId, Role, Status, Symptom, TableStatus};
 use serde_json::{Value, json};
 
@@ -83,11 +83,18 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
              agree; during a rollout, repeat it",
         );
     }
+    let verdict = match without_comparison(&survey) {
+        Some(id) => format!(
+            "{verdict}; but this check cannot see whether responses differ, because node {id} does not compare \
+             them, as after an accepted change"
+        ),
+        None => verdict.to_owned(),
+    };
     if json {
         crate::stdio::tell(&format!("note: {verdict}"));
         return Ok(());
     }
-    print_line(verdict)
+    print_line(&verdict)
 }
 
 async fn look(nodes: &SurveyArgs) -> Result<Survey, Failure> {
@@ -120,16 +127,22 @@ fn needs_another_look(survey: &Survey, waited: Duration) -> bool {
 
 /// Returns whether all voters compare their responses, but some voter has not reached the entries of the first look.
 /// Until then, a voter with other responses would not be listed as outvoted.
-pub(super) fn awaits_comparison(survey: &Survey) -> bool {
-    let (Some(earlier), Some(freshest)) = (&survey.earlier, freshest(&survey.statuses)) else {
-        return false;
-    };
-    let compared =
-        |voter: &Member| survey.statuses.get(&voter.id)?.as_ref().ok()?.responses_compared;
-    let voters = freshest.configuration.voters();
+fn awaits_comparison(survey: &Survey) -> bool {
     // `None` is the lowest value.
-    let lowest = voters.iter().map(compared).min().flatten();
-    voters.len() > 1 && lowest.is_some_and(|index| index < earlier.commit)
+    let lowest = compared(survey).into_iter().map(|(_, index)| index).min().flatten();
+    lowest.zip(survey.earlier.as_ref()).is_some_and(|(index, earlier)| index < earlier.commit)
+}
+
+fn without_comparison(survey: &Survey) -> Option<NodeId> {
+    compared(survey).into_iter().find_map(|(id, index)| index.is_none().then_some(id))
+}
+
+/// Returns each voter's `responses_compared`, unless there is only one voter.
+fn compared(survey: &Survey) -> Vec<(NodeId, Option<LogIndex>)> {
+    let voters = freshest(&survey.statuses).map(|it| it.configuration.voters());
+    let index_of = |id| survey.statuses.get(&id)?.as_ref().ok()?.responses_compared;
+    let voters = voters.filter(|it| it.len() > 1).unwrap_or_default();
+    voters.iter().map(|voter| (voter.id, index_of(voter.id))).collect()
 }
 
 /// Returns the findings because of which no node should be stopped.

@@ -178,6 +178,9 @@ fn printed_value_accepts_one_change_on_all_nodes() {
     let option = format!(" --accept-change {}", rest.split(' ').next().unwrap());
     (1..=2).for_each(|id| cluster.deploy(id, true, &option));
     cluster.wait_for_total(0);
+    cluster.wait_until_safe();
+    let verdict = cluster.site.raftctl("status --check").run();
+    assert!(verdict.text().contains("node 1 does not compare them"), "{verdict:?}");
 }
 
 #[test]

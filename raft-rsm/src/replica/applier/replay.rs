@@ -12,16 +12,14 @@ use super::{Applier, Report};
 use crate::codec::shape::{self, StateShapes};
 use crate::error::StopReason;
 use crate::replica::checksum::{is_reset, next_reset};
-use crate::replica::program_check::ProgramCheck;
+use crate::replica::program_check::{GO_BACK, ProgramCheck, UNREPEATABLE};
 use crate::storage::baseline::Recorded;
 use crate::versions;
 
-/// The node cannot tell these cases from a wrong program.
-const OTHER_CAUSES: &str = "if you are going back after a finished rollout, start the later program again, stop \
-                            the clients, take a snapshot on all nodes, and then go back on all nodes; if the program is unchanged, its responses \
-                            depend on a clock or on the order of a hash table, so start all nodes with \
-                            `--divergence-check-entries 0` (`Options::divergence_check_entries`) until you have \
-                            corrected that";
+/// The node cannot tell this case from a wrong program.
+const FINISHED_ROLLOUT: &str = "if you are going back after all nodes have run a later program, start the later \
+                                program again, stop the clients, take a snapshot on all nodes, and then go back on \
+                                all nodes";
 
 pub(super) struct Replay {
     /// The checksums of the first run that the applier has not reached yet.
@@ -36,7 +34,7 @@ pub(super) struct Replay {
     has_warned: bool,
     state: Option<(EntryId, StateShapes)>,
     command_change: Option<String>,
-    remedy: String,
+    how_to_accept: String,
 }
 
 impl Replay {
@@ -52,17 +50,17 @@ impl Replay {
         );
         if expected.is_confirmed {
             let problem = format!(
-                "{difference}, so it may change acknowledged data; a new rule in `apply` must depend on \
-                 `Context::version`, so {}; {OTHER_CAUSES}",
-                self.remedy
+                "{difference}, so it may change acknowledged data; {GO_BACK}, because a new rule in `apply` must \
+                 depend on `Context::version`; {FINISHED_ROLLOUT}; {UNREPEATABLE}; {}",
+                self.how_to_accept
             );
             return Err(StopReason::Unreadable { problem });
         }
         if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
-                "{difference}; that is expected if you have just gone back to this program; otherwise it may \
-                 change acknowledged data, so start the previous program before the next snapshot; this is only a \
-                 warning, because not all voters had agreed on the first run"
+                "{difference}; this is only a warning, because not all voters had agreed on the first run; it is \
+                 expected if you have just gone back to this program; if you are upgrading, acknowledged data may \
+                 have changed, so start the previous program before the next snapshot; {UNREPEATABLE}"
             );
         }
         Ok(())
@@ -79,7 +77,7 @@ impl Applier {
             has_warned: false,
             state: check.baseline.state.clone(),
             command_change: check.command_change.clone(),
-            remedy: check.remedy.clone(),
+            how_to_accept: check.how_to_accept.clone(),
         }));
     }
 
@@ -126,7 +124,8 @@ impl Applier {
         let mut restore = || versions::read_in(version, || self.machine.restore(image));
         let Some(replay) = &mut self.replay else { return restore() };
         let (_, stored) = replay.state.take().filter(|(of, _)| *of == last).unwrap_or_default();
-        let (restored, shapes) = shape::while_reading(&stored, &replay.remedy, restore);
+        let remedy = format!("{GO_BACK}; {}", replay.how_to_accept);
+        let (restored, shapes) = shape::while_reading(&stored, &remedy, restore);
         restored.map(|()| self.shared.queue.report(Report::StateShapes(last, shapes)))
     }
 

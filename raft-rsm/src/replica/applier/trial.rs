@@ -129,8 +129,8 @@ impl Trial {
         if let Some(keys) = skipped.filter(|_| !check.is_accepted) {
             return Err(refused(&format!(
                 "this program would lose stored values: {keys}; give a renamed field its stored name with \
-                 `#[serde(rename)]`, or {}",
-                check.remedy
+                 `#[serde(rename)]`; {}",
+                check.how_to_accept
             )));
         }
         let checksum = applier.try_next_snapshot().map_err(|problem| {

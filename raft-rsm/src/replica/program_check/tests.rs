@@ -116,5 +116,5 @@ fn accepted_change_drops_all_records_and_names_a_new_value() {
     let check = begin(found, &log(None), Some(500));
     let accepted = Some(Accepted { value: 500, agreed_at: None });
     assert_eq!(check.baseline, Baseline { accepted, outvoted: None, ..confirmed(&[]) });
-    assert!(check.remedy.contains("RAFT_ACCEPT_CHANGE=501"));
+    assert!(check.how_to_accept.contains("RAFT_ACCEPT_CHANGE=501"));
 }

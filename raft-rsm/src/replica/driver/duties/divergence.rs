@@ -26,6 +26,7 @@ use crate::replica::checksum::{ANEW_EACH_ENTRIES, ChecksumPoint, covers};
 use crate::replica::driver::Stored;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
+use crate::replica::program_check::UNREPEATABLE;
 use crate::status::Status;
 use crate::storage::baseline::Outvoted;
 
@@ -362,7 +363,7 @@ impl DivergenceCheck {
                     tracing::warn!(%node, %peer, %index, "another replica has diverged from this one");
                 }
                 Finding::Split { index } => {
-                    tracing::error!(%node, %index, "the replicas have diverged, and no majority agrees");
+                    tracing::error!(%node, %index, "the replicas have diverged, and no majority agrees; {UNREPEATABLE}; otherwise see docs/troubleshooting.md");
                 }
                 Finding::Outvoted { index, agreed, own, majority } => {
                     let outvoted =

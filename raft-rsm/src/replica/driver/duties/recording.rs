@@ -24,7 +24,7 @@ use crate::codec::shape::{CommandShapes, StateShapes};
 use crate::replica::checksum::{ChecksumPoint, covers};
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
-use crate::replica::program_check::{Acceptance, ProgramCheck};
+use crate::replica::program_check::{Acceptance, GO_BACK, ProgramCheck, UNREPEATABLE};
 use crate::status::Status;
 use crate::storage::baseline::Baseline;
 
@@ -166,7 +166,7 @@ impl Recording {
         is_tentative: bool,
         state: &State,
     ) -> Option<ChecksumPoint> {
-        if state.is_unchecked() || self.is_silent(state) {
+        if !may_exchange(state) || self.is_silent(state) {
             return None;
         }
         let index = told.index;
@@ -196,8 +196,7 @@ impl Recording {
         } else {
             tracing::warn!(
                 node = %state.node.id(), %peer, %index,
-                "another voter has given other responses; if you are upgrading the nodes, halt the rollout, and start \
-                 the previous program on each node that has the new one; see docs/upgrade-checks.md"
+                "another voter has given other responses; {GO_BACK}; {UNREPEATABLE}"
             );
             self.baseline.differing.insert(peer, index);
             self.save_soon();
@@ -212,7 +211,7 @@ impl Recording {
 
     /// Returns whether applied entries have given this duty work.
     pub(super) fn has_work(&self, state: &State) -> bool {
-        self.commands.is_some() || (self.is_active && self.step_at.is_none() && may_ask(state))
+        self.commands.is_some() || (self.is_active && self.step_at.is_none() && may_exchange(state))
     }
 
     /// `snapshot` is the last entry of the newest snapshot.
@@ -222,10 +221,10 @@ impl Recording {
         divergence: Option<&DivergenceCheck>,
         state: &mut State,
     ) -> Duration {
-        if self.step_at.take_if(|at| *at <= state.now).is_some() && may_ask(state) {
+        if self.step_at.take_if(|at| *at <= state.now).is_some() && may_exchange(state) {
             self.step(state);
         }
-        if self.is_active && may_ask(state) {
+        if self.is_active && may_exchange(state) {
             self.step_at.get_or_insert(state.after(STEP_EACH));
         }
         self.update(snapshot, divergence, state);
@@ -317,8 +316,8 @@ impl Recording {
         self.update(snapshot, divergence, state);
         if state.is_outvoted {
             let date = UNIX_EPOCH + state.date.latest().unwrap_or_default();
-            let remedy = Acceptance::new(None, date).remedy(self.baseline.accepted);
-            tracing::warn!(node = %state.node.id(), "this replica is outvoted; if a rollout is under way, {remedy}");
+            let accept = Acceptance::new(None, date).advice(self.baseline.accepted);
+            tracing::warn!(node = %state.node.id(), "this replica is outvoted; {GO_BACK}; {accept}");
         }
         if state.is_outvoted || self.wants_save(state) {
             self.save(snapshot, state);
@@ -326,8 +325,9 @@ impl Recording {
     }
 }
 
-/// A node without a leader is probably cut off, and saves its questions.
-fn may_ask(state: &State) -> bool {
+/// A node without a leader is probably cut off. And a checksum does not name its sender's history, so one that arrives
+/// then may come from a cluster that was founded again at the other members' addresses.
+fn may_exchange(state: &State) -> bool {
     state.node.leader().is_some() && !state.is_unchecked()
 }
 

@@ -223,6 +223,14 @@ fn node_compares_nothing_on_the_day_of_an_accepted_change() {
 }
 
 #[test]
+fn node_without_a_leader_hears_no_checksum() {
+    let mut node = Recorder::with(Baseline::default());
+    node.compares(10, [7, 7]);
+    assert_eq!(node.recording.hear(NodeId(3), point(10, 8), false, &follower()), None);
+    assert_eq!(node.status().outvoted, []);
+}
+
+#[test]
 fn tentative_question_counts_only_if_it_agrees() {
     let mut node = Recorder::with(Baseline::default());
     node.applies(10);
