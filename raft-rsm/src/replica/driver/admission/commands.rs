@@ -126,7 +126,7 @@ impl Admission {
     /// Returns whether the proposal has become an entry.
     #[inline(always)]
     fn append(&mut self, proposal: Proposal, driver: &mut DriverParts<'_>) -> bool {
-        let Proposal { draft, respond, arrived_at, .. } = proposal;
+        let Proposal { draft, respond, patience, arrived_at } = proposal;
         match self.gate.append(draft, driver.duties, driver.state) {
             Ok(id) => {
                 driver.meter.proposed(id.index, arrived_at);
@@ -134,6 +134,9 @@ impl Admission {
                 if let Some(pressure) = &mut self.backpressure {
                     pressure.commit_time.appended(id.index, driver.state.now);
                     pressure.logged_hold = None;
+                    if patience == Patience::Forwarded {
+                        pressure.commands.in_log.get_or_insert((id.index, arrived_at));
+                    }
                 }
                 true
             }

@@ -205,6 +205,19 @@ fn queue_is_short_only_while_the_overload_lasts() {
 }
 
 #[test]
+fn wait_is_cut_if_commands_leave_the_queue_but_time_out() {
+    for (under_way, is_cut) in [(6, false), (7, true)] {
+        let mut stand = Stand::new();
+        stand.propose(under_way, Forwarded);
+        for _ in 0..20 {
+            stand.apply(1, 1500 * MS);
+            stand.propose(1, Forwarded);
+        }
+        assert_eq!(stand.refused() > 0, is_cut, "{under_way} commands");
+    }
+}
+
+#[test]
 fn callers_take_turns() {
     let mut stand = Stand::new();
     stand.propose(100, Local);
