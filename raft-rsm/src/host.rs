@@ -259,7 +259,7 @@ impl GroupError {
 fn check_machine(stored: Option<&str>, machine: &str) -> Result<(), GroupError> {
     let Some(stored) = stored.filter(|stored| *stored != machine) else { return Ok(()) };
     Err(GroupError::Refused(format!(
-        "the backup has the state of the machine {}, not of {}",
+        "the backup has the state of the machine {}, not of {}; for a renamed service, see docs/storage.md",
         Quoted(stored),
         Quoted(machine)
     )))

@@ -44,7 +44,7 @@ mod rot;
 mod start;
 mod upgrades;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -139,6 +139,8 @@ struct Shared {
     /// Whether all nodes refuse their snapshots, as an injected fault.
     refuses_snapshots: Arc<AtomicBool>,
     real_refusal: OnceLock<String>,
+    /// The ids under which the nodes of a second founding have run, until the real nodes are back.
+    founded_again: Mutex<BTreeSet<NodeId>>,
     liveness_problem: OnceLock<String>,
     /// The greatest version of the state machine that a node has reported as being in force.
     in_force: AtomicU32,
@@ -234,6 +236,7 @@ impl AnyCluster {
             refuses_snapshots: Arc::default(),
             liveness_problem: OnceLock::new(),
             real_refusal: OnceLock::new(),
+            founded_again: Mutex::default(),
             executor,
             network,
             listener,

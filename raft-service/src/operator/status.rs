@@ -42,8 +42,8 @@ means only that a node has given its status. The exit code is 2 if none has.
 
 With --check, exit code 0 means that it is safe to stop one node: there is one leader, no joint configuration is in \
 force, and each voter is in contact with the leader, can serve, is not outvoted, and has applied all that was committed when the check began. \
-Otherwise the exit code is 1. A voter is outvoted if its responses differ from those of a majority, so the check first waits \
-until the voters have compared them. After 5 s, it passes with a warning. One or two voters pass under the same conditions, although such a cluster takes no commands \
+Otherwise the exit code is 1. A voter is outvoted if its responses differ from those of a majority, so the check also waits \
+up to 5 s until the voters have compared them. One or two voters pass under the same conditions, although such a cluster takes no commands \
 while a voter is stopped.")]
 pub(super) struct StatusArgs {
     #[command(flatten)]
@@ -77,16 +77,10 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let verdict = verdict(&survey)?;
-    if awaits_comparison(&survey) {
-        crate::stdio::tell(
-            "warning: the voters have not compared their latest responses, so this check cannot tell whether they \
-             agree; during a rollout, repeat it",
-        );
-    }
     let verdict = match without_comparison(&survey) {
         Some(id) => format!(
             "{verdict}; but this check cannot see whether responses differ, because node {id} does not compare \
-             them, as after an accepted change"
+             them; see docs/upgrade-checks.md"
         ),
         None => verdict.to_owned(),
     };
@@ -158,6 +152,12 @@ pub(super) fn verdict(survey: &Survey) -> Result<&'static str, Failure> {
     let refusal = |why: &str| Failure::refused(format!("it is not safe to stop a node: {why}"));
     if !problems.is_empty() {
         return Err(refusal(&problems.join("; ")));
+    }
+    if awaits_comparison(survey) {
+        return Err(refusal(
+            "the voters have not compared their latest responses; if this lasts, check that each voter can reach \
+             each other one",
+        ));
     }
     let leader = freshest(&survey.statuses).filter(|it| it.role == Role::Leader);
     let leader = leader.ok_or_else(|| refusal("no leader has given its status"))?;

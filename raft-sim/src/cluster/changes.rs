@@ -95,7 +95,8 @@ impl AnyCluster {
         let mut nodes = self.nodes();
         let life = nodes.get_mut(&id)?.life.as_mut().filter(|life| life.process == process)?;
         let replica = Arc::clone(&life.ready.as_ref()?.replica);
-        let status = replica.status();
+        let mut status = replica.status();
+        status.outvoted.retain(|id| !self.founded_again().contains(id));
         let now = Seen::of(&status);
         let before = std::mem::replace(&mut life.seen, now);
         let was_asked = life.is_to_hand_over;

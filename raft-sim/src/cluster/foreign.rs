@@ -5,8 +5,9 @@
 //! the initial members create with the same id, because they start on empty disks by mistake. Foreign nodes
 //! report no events, so the checkers see only their effects on the real cluster.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -89,7 +90,13 @@ impl AnyCluster {
     /// Starts the node `id`, which must be down, on an empty disk, as if it founded the cluster a
     /// second time.
     pub(crate) fn found_again(&self, id: NodeId, random: &Random) -> ProcessId {
+        self.founded_again().insert(id);
         self.start_foreign(id, CLUSTER, self.founders(), random)
+    }
+
+    /// A node of a second founding does give other responses, so a status may list these ids as outvoted.
+    pub(crate) fn founded_again(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        self.shared.founded_again.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets whether the nodes of a second founding and those of the cluster reach each other.

@@ -200,15 +200,16 @@ impl Story {
     async fn change_and_return(&mut self, mut faults: Vec<Planned>) -> Result<(), String> {
         let configuration = self.until("no leader", || self.nemesis.committed()).await?;
         let members = Vec::from_iter(configuration.members().iter().map(|it| it.id));
+        let voters = Vec::from_iter(configuration.voters().iter().map(|it| it.id));
+        self.voters_compare(&voters).await?;
         let one = *self.rollout.random.choose(&members);
-        let kind = match (configuration.voters().len(), self.rollout.kind) {
+        let kind = match (voters.len(), self.rollout.kind) {
             // No other voter confirms the checksums of a single voter, and two cannot outvote each other.
             (1, _) => return Ok(()),
             (2, Kind::Outvoted) => Kind::ReplayOfAll,
             (_, kind) => kind,
         };
         faults.retain_mut(|planned| fit_to_promise(&mut planned.fault, kind));
-        let voters = Vec::from_iter(configuration.voters().iter().map(|it| it.id));
         let changed = match kind {
             Kind::Unfinished => return self.take_back_unfinished(&voters, &members, &faults).await,
             Kind::Accepted => return self.accept_change(&voters, &members, &faults).await,
@@ -225,6 +226,16 @@ impl Story {
         let faults = self.nemesis.schedule(&faults, end);
         join3(faults, self.work_until(end), self.supervise(&changed, end)).await;
         self.return_to_previous(&changed, &members).await
+    }
+
+    /// `status --check` waits for this, so it must happen in each healthy cluster.
+    async fn voters_compare(&self, voters: &[NodeId]) -> Result<(), String> {
+        let statuses = || voters.iter().map(|id| self.cluster.status(*id));
+        let commit = statuses().filter_map(|it| Some(it?.commit)).max();
+        let have_compared =
+            || statuses().all(|it| it.and_then(|it| it.responses_compared) >= commit);
+        self.until("the voters do not compare their responses", || have_compared().then_some(()))
+            .await
     }
 
     /// Stops the nodes, and returns those that get the changed program.

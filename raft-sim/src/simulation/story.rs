@@ -84,6 +84,7 @@ pub(super) async fn story(
     let mut sessions = join_all(last).await;
     subscribers.finish().await;
     catch_up(&cluster).await;
+    cluster.founded_again().clear();
     if let Some(session) = sessions.last_mut().filter(|_| shared.has_slow_links) {
         let work = async {
             for _ in 0..MISSED_OPERATIONS {

@@ -12,12 +12,12 @@ use super::Supervisor;
 
 const OUTVOTED: &str = "node 3 was outvoted";
 
-/// Each function prints a line, and waits until the test has done its work.
+/// Each of the user's functions prints a line, and waits until the test has done its work.
 const FUNCTIONS: &str = r#"
 trap 'echo exit' EXIT
-raftctl() { "$RAFTCTL" "$@" >/dev/null 2>check.log; }
+raftctl() { "$RAFTCTL" "$@" >/dev/null; }
 upgrade_node() { echo "$1"; read -r done; }
-sleep() { echo sleep; read -r done; }
+send_typical_commands() { echo send; read -r done; }
 "#;
 
 fn loop_of_the_manual() -> &'static str {
@@ -28,8 +28,8 @@ fn loop_of_the_manual() -> &'static str {
         .unwrap()
 }
 
-/// Returns the nodes that the loop has upgraded, and its exit code. Each upgrade ends with a command that the
-/// stricter program ignores, so the check follows that command without a pause.
+/// Returns the nodes that the loop has upgraded, and its exit code. The typical command is one that the stricter
+/// program ignores.
 fn roll_out(cluster: &mut Supervisor, is_strict: bool) -> (Vec<usize>, i32) {
     let mut command = cluster.site.test_dir().command("sh");
     command.args(["-c", &[FUNCTIONS, loop_of_the_manual()].concat()]);
@@ -41,11 +41,11 @@ fn roll_out(cluster: &mut Supervisor, is_strict: bool) -> (Vec<usize>, i32) {
     for line in (0..).map(|number| shell.line(number)).take_while(|line| line != "exit") {
         if let Ok(id) = line.parse() {
             cluster.deploy(id, is_strict, "");
-            cluster.wait_until_safe();
-            block_on(cluster.client.session().propose(&-1)).unwrap();
             upgraded.push(id);
-        } else if !cluster.site.read("check.log").contains(OUTVOTED) {
-            thread::sleep(Duration::from_secs(1));
+        } else if line == "send" {
+            block_on(cluster.client.session().propose(&-1)).unwrap();
+        } else {
+            continue;
         }
         shell.write(b"\n").unwrap();
     }

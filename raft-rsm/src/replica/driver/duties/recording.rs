@@ -205,7 +205,7 @@ impl Recording {
 
     /// `peer` may have another program now, so the node asks it again.
     pub(super) fn peer_restarted(&mut self, peer: NodeId) {
-        self.confirmations.forget(peer);
+        self.confirmations.forget(|id| id == peer);
         self.is_active = true;
     }
 
@@ -272,7 +272,10 @@ impl Recording {
                 self.differs(peer, index, state);
             }
         }
-        self.outcome = self.confirmations.outcome(&other_voters(state), state.node.configuration());
+        // A node that joins again with an empty disk announces no restart, but it is a learner at first.
+        let members = state.node.configuration();
+        self.confirmations.forget(|id| !members.is_voter(id));
+        self.outcome = self.confirmations.outcome(&other_voters(state), members);
         let differs_at = self.confirmations.differs_at.filter(|_| self.was_disputed);
         self.is_dispute_over |= differs_at.is_some() && self.outcome.agreed >= differs_at;
         if let Some(accepted) = &mut self.baseline.accepted {

@@ -242,6 +242,20 @@ fn overloaded_node_shows_its_capacity_and_passes_the_check() {
 }
 
 #[test]
+fn check_waits_for_the_comparison_only_if_all_voters_make_it() {
+    let mut survey = healthy(&template(), 3);
+    survey.earlier = Some(survey.at(1).clone());
+    let commit = survey.at(1).commit;
+    (1..=2).for_each(|id| survey.at(id).responses_compared = Some(commit));
+    for (third, passes) in
+        [(Some(commit), true), (Some(LogIndex(commit.0 - 1)), false), (None, true)]
+    {
+        survey.at(3).responses_compared = third;
+        assert_eq!(status::verdict(&survey).is_ok(), passes, "{third:?}");
+    }
+}
+
+#[test]
 fn healthy_cluster_of_any_size_passes_without_warning() {
     let template = template();
     for count in 1..=3 {

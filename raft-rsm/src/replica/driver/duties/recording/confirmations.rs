@@ -131,7 +131,7 @@ impl Confirmations {
         else {
             return;
         };
-        point.answers.retain(|(voter, _)| *voter != peer && members.is_voter(*voter));
+        point.answers.retain(|(voter, _)| *voter != peer);
         point.answers.push((peer, told == point.message()));
         let mut voters = members.voters().iter().chain(members.outgoing());
         point.recorded.is_confirmed |= voters.all(|it| it.id == self.id || point.agrees(it.id));
@@ -152,11 +152,10 @@ impl Confirmations {
         questions
     }
 
-    /// Drops the answers of `voter`, which has restarted.
-    pub(super) fn forget(&mut self, voter: NodeId) {
+    /// Drops the answers of the nodes whose state may have changed since.
+    pub(super) fn forget(&mut self, has_changed: impl Fn(NodeId) -> bool) {
         for point in &mut self.points {
-            point.answers.retain(|(id, _)| *id != voter);
-            point.questions = 0;
+            point.answers.retain(|(id, _)| !has_changed(*id));
         }
     }
 
