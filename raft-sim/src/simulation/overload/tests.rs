@@ -196,7 +196,7 @@ fn forwarded_commands_beside_slow_queries_leave_no_doubt() {
 
 #[test]
 fn commands_and_queries_make_progress_within_a_short_request_timeout() {
-    for seed in [16_000_427, 16_001_106, 358_699_879, 186_525_724] {
+    for seed in [16_000_427, 16_001_106, 358_699_879, 186_525_724, 412_332_124] {
         run_seed(seed, |_| ()).unwrap();
     }
 }

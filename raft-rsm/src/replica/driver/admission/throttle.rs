@@ -7,8 +7,8 @@
 //! - All other requests wait for about the request timeout, so a burst that fits into this time succeeds.
 //!
 //! Under a *lasting* overload, a long queue only delays the successes, so the other requests wait briefly too. With a
-//! timeout of 10 s, such an overload begins if a request is late or times out after the waits have exceeded 5 s for 10 s
-//! on end. It ends once their queue has been empty for 2.5 s.
+//! timeout of 10 s, such an overload begins if a request is late after the waits have exceeded 5 s for 10 s on end, or
+//! if forwarded commands still time out 10 s after the first one. It ends once their queue has been empty for 2.5 s.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -99,13 +99,24 @@ pub(super) struct Throttle<T> {
     /// One forwarded command in the log, with the time of its arrival. Long commands can all leave the queue in time,
     /// and still time out in the log.
     pub(super) in_log: Option<(LogIndex, Duration)>,
+    /// When such a command has first timed out since the queue was last empty.
+    first_timeout_at: Option<Duration>,
 }
 
 impl<T> Default for Throttle<T> {
     fn default() -> Throttle<T> {
         let queues = [(); 2].map(|()| Queue { lists: BTreeMap::new(), served: None });
         let (served, load, waited_at, short_at, is_lasting) = Default::default();
-        Throttle { queues, served, load, waited_at, short_at, is_lasting, in_log: None }
+        Throttle {
+            queues,
+            served,
+            load,
+            waited_at,
+            short_at,
+            is_lasting,
+            in_log: None,
+            first_timeout_at: None,
+        }
     }
 }
 
@@ -151,9 +162,12 @@ impl<T> Throttle<T> {
             self.short_at = now;
         }
         let have_waits_lasted = now.saturating_sub(self.short_at) >= timeout;
-        let has_timed_out = self.in_log.is_some_and(|(_, at)| now.saturating_sub(at) >= timeout);
+        self.first_timeout_at.take_if(|_| was_empty);
+        if self.in_log.is_some_and(|(_, at)| now.saturating_sub(at) >= timeout) {
+            let first = *self.first_timeout_at.get_or_insert(now);
+            self.is_lasting |= now.saturating_sub(first) >= timeout;
+        }
         self.in_log.take_if(|(index, _)| *index <= state.applied);
-        self.is_lasting |= have_waits_lasted && has_timed_out;
         let is_lasting = self.is_lasting || is_hurried;
         let is_late = |(it, _): &&(Ticket, T)| {
             now.saturating_sub(it.arrived_at) >= it.wait_max(timeout, is_lasting)
