@@ -29,7 +29,8 @@ pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
 }
 
 /// Serde serializes a set in the same way as a list, so only the type name tells them apart. A hash set whose
-/// type name does not end in `HashSet` is treated as a list. So is that of `imbl`, which does not call `collect_seq`.
+/// type name does not end in `HashSet` is treated as a list.
+/// The `HashSet` of `imbl` counts as a list too, because it does not call `collect_seq`.
 pub(super) fn is_hash_set<I>() -> bool {
     type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"))
 }

@@ -49,7 +49,7 @@ impl Point {
     }
 }
 
-/// What the latest answers of the other voters show.
+/// The result of comparing this node's checksums with the latest answers of the other voters.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
     /// The latest index for which all of them have answered.
@@ -152,7 +152,7 @@ impl Confirmations {
         questions
     }
 
-    /// Drops the answers of the nodes whose state may have changed since.
+    /// Drops the answers of the nodes whose state may have changed since they answered.
     pub(super) fn forget(&mut self, has_changed: impl Fn(NodeId) -> bool) {
         for point in &mut self.points {
             point.answers.retain(|(id, _)| !has_changed(*id));
