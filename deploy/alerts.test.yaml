@@ -273,6 +273,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'raft_witness{instance="faulty"}', values: 1+0x40}
+      - {series: 'raft_log_bytes{instance="faulty"}', values: 0+10x40}
+      - {series: 'raft_room_bytes{instance="faulty"}', values: 1000-10x40}
+      - {series: 'raft_witness{instance="healthy"}', values: 1+0x40}
+      - {series: 'raft_log_bytes{instance="healthy"}', values: 100+0x40}
+      - {series: 'raft_room_bytes{instance="healthy"}', values: 900+0x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="RaftWitnessDiskFillsUp", instance="faulty"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'raft_snapshot_refused{instance="faulty"}', values: 1+0x40}
       - {series: 'raft_snapshot_refused{instance="healthy"}', values: 0+0x40}
     promql_expr_test:

@@ -129,6 +129,14 @@ groups:
           summary: The disk has no room for commands. Free some space.
           manual: docs/storage.md#full-disks
 
+      - alert: RaftWitnessDiskFillsUp
+        expr: raft_witness == 1 and raft_log_bytes > raft_room_bytes / 4
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The log of the witness has taken a fifth of its room. Start or remove the full node that is down.
+          manual: docs/witness.md#size-the-disk
+
       - alert: RaftSnapshotRefused
         expr: raft_snapshot_refused == 1
         labels: {severity: critical}

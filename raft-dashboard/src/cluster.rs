@@ -97,6 +97,7 @@ pub fn state_json(own: &Status, mut evidence: Evidence<'_>, leader_seconds: u64)
     let configuration = &own.configuration;
     let commit = answers.values().flatten().map(|status| status.commit.0).max().unwrap_or(0);
     let ids: BTreeSet<_> = configuration.members().iter().map(|it| it.id).chain([own.id]).collect();
+    let witnesses = own.witnesses();
     let members = ids.into_iter().map(|id| {
         let answer = answers.get(&id);
         let status = answer.and_then(|answer| answer.as_ref().ok());
@@ -106,6 +107,7 @@ pub fn state_json(own: &Status, mut evidence: Evidence<'_>, leader_seconds: u64)
             "id": id.to_string(),
             "address": configuration.member(id).map(|member| &*member.address),
             "membership": membership(configuration, id),
+            "is_witness": witnesses.contains(&id),
             "unreachable": answer.is_some_and(Result::is_err),
             "has_lost_vote": configuration.is_voter(id) && is_other_disk,
             "catch_up": catch_up.map(|it| json!({

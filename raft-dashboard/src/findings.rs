@@ -93,6 +93,7 @@ kinds! {
     MixedClusters = "mixed-clusters", Unsafe;
     TwoFoundings = "two-foundings", Unsafe;
     SeveralLeaders = "several-leaders", Unsafe;
+    SeveralWitnesses = "several-witnesses", Unsafe;
     Unreachable = "unreachable", Unsafe;
     TlsRefusal = "tls-refusal", Unsafe;
     Busy = "busy", Unsafe;
@@ -257,6 +258,10 @@ impl<'e> Judge<'e> {
     /// Returns the status of the leader of the newest term, if that leader has answered.
     fn leader(&self) -> Option<&'e Status> {
         self.freshest.filter(|it| it.role == Role::Leader)
+    }
+
+    fn witnesses(&self) -> Vec<NodeId> {
+        self.freshest.map(Status::witnesses).unwrap_or_default()
     }
 
     /// A leader that gives no status may still serve. So the word of its followers counts too.

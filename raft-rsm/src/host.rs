@@ -265,8 +265,21 @@ fn check_machine(stored: Option<&str>, machine: &str) -> Result<(), GroupError> 
     )))
 }
 
-const NO_ACCEPT_CHANGE: &str = "a host does not take `accept_change`, because it does not compare its program \
-    with the previous one; leave the option out";
+/// Fails if `options` sets an option that only a single node has.
+fn check_for_host(options: &crate::Options) -> Result<(), &'static str> {
+    if options.accept_change.is_some() {
+        return Err(
+            "a host does not take `accept_change`, because it does not compare its program with the \
+                    previous one; leave the option out",
+        );
+    }
+    if options.witness {
+        return Err(
+            "a host does not take `witness`, because each of its replicas has a state; leave the option out",
+        );
+    }
+    Ok(())
+}
 
 const NO_NAME: &str =
     "a state machine on a host needs a name; implement `StateMachine::service_name`";

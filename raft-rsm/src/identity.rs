@@ -37,6 +37,14 @@ pub struct Identity {
     pub incarnation: Incarnation,
 }
 
+impl Identity {
+    /// Returns whether the node is a [witness](crate::Options::witness).
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        crate::witness::has_incarnation(self.incarnation)
+    }
+}
+
 /// Returns the `tracing` span that adds the node's id to its log lines. The span has the level `ERROR`, so
 /// that it is enabled whichever level the user has chosen.
 pub(crate) fn node_span(id: NodeId) -> Span {

@@ -183,6 +183,7 @@ pub mod testing;
 pub mod transport;
 mod trouble;
 mod versions;
+mod witness;
 
 // The names that most programs need. Only these have their documentation at the root.
 pub use client::{Client, Session};

@@ -244,6 +244,16 @@ pub struct Options {
     /// A follower with a priority sends its leader 8 small packets a second.
     #[doc(alias = "preferred leader")]
     pub priority: u32,
+    /// Whether this node is a *witness*: a voter that stores the log, but has no state. Default: `false`. With a
+    /// witness on a small machine, two full nodes survive the loss of any one of the three, even of its disk.
+    ///
+    /// The witness drops its state machine unused, and answers all commands and queries with `NotLeader`. Its log
+    /// grows while a full voter is down. A cluster can have only one witness.
+    ///
+    /// A data directory keeps the role of its first start, and a start in the other role fails. A witness must
+    /// start through [`crate::ServeOptions`], and can have no priority. Hosts refuse the option.
+    #[doc(alias = "arbiter", alias = "tiebreaker")]
+    pub witness: bool,
 }
 
 impl Options {
@@ -284,6 +294,7 @@ impl Options {
             shutdown_timeout: Duration::from_secs(5),
             verify_start: false,
             priority: 0,
+            witness: false,
         }
     }
 
@@ -366,6 +377,9 @@ impl Options {
         }
         if self.reads_at_once_max == 0 {
             return Err("reads_at_once_max is 0");
+        }
+        if self.witness && self.priority > 0 {
+            return Err("a witness cannot have a priority, because it leads only to hand over");
         }
         let carries = |bytes: usize| {
             packet_bytes_max.is_none_or(|max| bytes.saturating_add(OTHER_BYTES) <= max)

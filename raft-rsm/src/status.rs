@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::deduplication::TableLimits;
 use crate::options::Options;
+use crate::witness;
 
 /// The state of a node after the latest round of its driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -318,6 +319,19 @@ impl Status {
             && (self.leader.is_none() || self.knows_removal)
             && self.lost.is_none()
             && !has_member(&self.configuration, self.id, self.incarnation)
+    }
+
+    /// Returns whether this node is a [witness](crate::Options::witness).
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        witness::has_incarnation(self.incarnation)
+    }
+
+    /// Returns the members of [`Status::configuration`] that are witnesses, whether they run or not.
+    #[must_use]
+    pub fn witnesses(&self) -> Vec<NodeId> {
+        let members = self.configuration.members().into_iter();
+        members.filter(|it| witness::is_member(it)).map(|it| it.id).collect()
     }
 }
 

@@ -37,6 +37,7 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "address": address,
         "reachable": true,
         "role": role(status),
+        "witness": status.is_witness(),
         "term": status.term.0,
         "leader": status.leader.map(|leader| leader.0),
         "commit": status.commit.0,

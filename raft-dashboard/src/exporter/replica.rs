@@ -34,6 +34,7 @@ fn of_status(text: &mut Exporter, status: &Status) {
     let leader = status.leader.map_or(0, |leader| leader.0);
     let snapshot = status.snapshot.map_or(0, |last| last.index.0);
     for (name, help, value) in [
+        ("raft_witness", "Whether the node is a witness.", status.is_witness().into()),
         ("raft_term", "The node's term.", status.term.0),
         ("raft_leader_id", "The leader that the node knows, 0 if none.", leader),
         (
@@ -191,6 +192,13 @@ pub(super) fn of_tls(text: &mut Exporter, tls: Option<&TlsStatus>) {
 }
 
 fn of_work(text: &mut Exporter, metrics: &Metrics) {
+    let room = metrics.room_bytes.map(|bytes| (NO_LABELS, bytes));
+    text.family(
+        "raft_room_bytes",
+        "gauge",
+        "Bytes by which the log can still grow, where known.",
+        room,
+    );
     text.single(
         "raft_failed_requests_total",
         "counter",

@@ -16,6 +16,7 @@ pub(super) fn findings(judge: &Judge<'_>) -> Vec<Finding> {
     };
     findings.extend(of_foundings(judge));
     findings.extend(of_availability(judge, &freshest.configuration));
+    findings.extend(of_witnesses(judge, &freshest.configuration));
     if freshest.configuration.is_joint() {
         let problem = "a change of the voters is not complete";
         let remedy = "wait for its end, which needs a majority of the old and of the new voters";
@@ -49,6 +50,12 @@ fn of_availability(judge: &Judge<'_>, members: &Configuration) -> Option<Finding
     if !judge.has_leader() {
         return Some(no_leader(judge, members));
     }
+    if let Some(witness) = judge.leader().filter(|leader| leader.is_witness()) {
+        let problem = format!("node {} leads, but is a witness, and serves no clients", witness.id);
+        let remedy =
+            "if this lasts, start the other full node, because the witness can send no snapshot";
+        return Some(Finding::new(Kind::NoLeader, vec![witness.id], &problem, remedy));
+    }
     let lacks_room = judge.leader().is_some_and(|leader| is_full(leader.id))
         || spare_voters(members, |voter| has_failed(judge, voter) || is_full(voter.id)).is_none();
     if lacks_room {
@@ -58,9 +65,28 @@ fn of_availability(judge: &Judge<'_>, members: &Configuration) -> Option<Finding
     // A cluster of one or two voters never has a spare voter, and is healthy nevertheless.
     let mut voters = members.voters().iter().chain(members.outgoing());
     (spare == 0 && voters.any(|voter| has_failed(judge, voter))).then(|| {
-        let problem = "if one more voter fails, the cluster stops";
+        let mut problem = "if one more voter fails, the cluster stops".to_owned();
+        if let Some(witness) = judge.statuses().find(|it| it.is_witness() && it.leader.is_some()) {
+            let mib = witness.log_bytes >> 20;
+            problem += &format!(
+                ", and the log of the witness, node {}, keeps growing ({mib} MiB)",
+                witness.id
+            );
+        }
         let remedy = "bring the failed voters back, or replace them";
-        Finding::new(Kind::LastSpareVoter, Vec::new(), problem, remedy)
+        Finding::new(Kind::LastSpareVoter, Vec::new(), &problem, remedy)
+    })
+}
+
+/// A leader refuses a second witness, but a cluster can be founded with one.
+fn of_witnesses(judge: &Judge<'_>, members: &Configuration) -> Option<Finding> {
+    let mut witnesses = judge.witnesses();
+    witnesses.retain(|id| members.is_voter(*id));
+    (witnesses.len() > 1).then(|| {
+        let problem = format!("{} are witnesses, but a cluster can have only one", in_words(&witnesses));
+        let remedy = "empty the directories of all but one of them, one after the other, and let them join again \
+                      as full nodes; if there is no full node, the cluster has no data, so found it again";
+        Finding::new(Kind::SeveralWitnesses, witnesses, &problem, remedy)
     })
 }
 

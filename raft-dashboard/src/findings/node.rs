@@ -183,6 +183,12 @@ impl Node<'_, '_> {
                 "node {id} and node {peer} have different responses or states at index {index}"
             );
             self.add(Kind::Diverged, peer, &problem, IF_DIVERGED);
+            // Beside a witness, no majority of states can outvote the wrong one. So this finding must halt a rollout.
+            if let Some(finding) =
+                self.findings.last_mut().filter(|_| !status.witnesses().is_empty())
+            {
+                finding.severity = Severity::Unsafe;
+            }
         }
         if let Some(index) = status.replay_differs_at {
             let text = format!(

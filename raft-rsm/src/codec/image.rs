@@ -15,7 +15,7 @@
 //! The session table (`sessions/image.rs`) follows the header.
 //!
 //! A *stub* is an image that consists of the single byte 255. It means that the state is in the state machine's
-//! own database.
+//! own database, or that the node is a witness.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;

@@ -385,9 +385,7 @@ impl Groups {
                 let packet_bytes_max = self.parts.routes.transport.packet_bytes_max();
                 let options = catch("the function for the options", || (self.parts.options)(group));
                 let options = options.map_err(GroupError::Refused)?;
-                if options.accept_change.is_some() {
-                    return Err(GroupError::Refused(super::NO_ACCEPT_CHANGE.to_owned()));
-                }
+                super::check_for_host(&options).map_err(|it| GroupError::Refused(it.to_owned()))?;
                 check_options(&options, packet_bytes_max).map(|()| None).map_err(|error| {
                     GroupError::Refused(format!(
                         "host {host}, group {group}: {}",

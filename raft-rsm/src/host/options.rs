@@ -22,7 +22,7 @@ use super::groups::record::Record;
 use super::groups::{Groups, WAIT_MAX};
 use super::lanes::{Lanes, Threads};
 use super::server::Server;
-use super::{GroupId, Host, NO_ACCEPT_CHANGE, NO_NAME, Probe};
+use super::{GroupId, Host, NO_NAME, Probe};
 use crate::host::client::connector::Hosts;
 use crate::host::groups::events::{Listener, ReplicaEvent};
 use crate::host::groups::replica::{Factory, GroupOptions, Need, Parts};
@@ -329,7 +329,7 @@ impl HostOptions {
             let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
             let log = open_log(&env).await?;
             let records = Groups::records(&log, &env.options.dir)?;
-            refuse_accept_change(&records, &options)?;
+            refuse_options_of_nodes(&records, &options)?;
             let silence = SILENCE_EACH
                 .saturating_mul(records.len().try_into().unwrap_or(u32::MAX))
                 .min(WAIT_MAX);
@@ -423,17 +423,14 @@ async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
 
 /// Fails the start of the host, because each replica would otherwise fail by itself. The user's function may know
 /// only the groups that exist, so it is asked about a stored one.
-fn refuse_accept_change(
+fn refuse_options_of_nodes(
     records: &[(GroupId, Record)],
     options: &GroupOptions,
 ) -> Result<(), StartError> {
     let stored = records.iter().find(|(_, record)| matches!(record, Record::Replica(_)));
     let options = stored
         .and_then(|(group, _)| catch("the function for the options", || options(*group)).ok());
-    match options.and_then(|it| it.accept_change) {
-        Some(_) => Err(StartError::Options(NO_ACCEPT_CHANGE)),
-        None => Ok(()),
-    }
+    options.as_ref().map_or(Ok(()), super::check_for_host).map_err(StartError::Options)
 }
 
 fn by_name(

@@ -98,6 +98,8 @@ pub(crate) struct Applier {
     /// entry for a while, because the applier always restores the newest stored snapshot, which may be newer
     /// than the snapshot that the core has requested. The machine's own database may be ahead too.
     handed_out: LogIndex,
+    /// A witness applies no command, and its snapshots are stubs.
+    pub(crate) is_witness: bool,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
     /// The cluster id that the applier writes into each bookmark. The box keeps a replica without a database small.
@@ -155,6 +157,7 @@ impl Applier {
             waiting: Vec::new(),
             waited_for: LogIndex::ZERO,
             handed_out: LogIndex::ZERO,
+            is_witness: false,
             has_database: false,
             cluster: None,
             commits: None,
@@ -239,6 +242,7 @@ impl Applier {
                 }
                 Work::EndWaits => self.end_waits(),
                 Work::KeepQueries(ids) => self.waiting.retain(|query| query.is_among(&ids)),
+                Work::Snapshot { .. } if self.is_witness => self.save_with_stub()?,
                 Work::Snapshot { after } => self.snapshot(after)?,
                 Work::Stub => self.save_with_stub()?,
                 // At startup, the database already contained the entries that the core has handed out so far.

@@ -7,7 +7,6 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures::Stream;
 use raft_core::{NodeId, Role};
@@ -36,7 +35,7 @@ pub(crate) struct Handle {
     pub(crate) on_stop: Mutex<Option<OnStop>>,
     pub(crate) session_limits: TableLimits,
     pub(crate) name_limits: TableLimits,
-    pub(crate) request_timeout: Duration,
+    pub(crate) is_witness: bool,
     /// Whether the driver has a [`Hosting`](super::driver::Hosting).
     is_hosted: bool,
     /// Why the node waits. [`Status::waits_for`] holds the same reason as a text. This field is read and
@@ -68,7 +67,7 @@ impl Handle {
             on_stop: Mutex::default(),
             session_limits: options.session_limits(),
             name_limits: options.name_limits(),
-            request_timeout: options.request_timeout,
+            is_witness: options.witness,
             is_hosted,
             wait_kind: AtomicWaitKind::default(),
             disk_hangs: AtomicBool::new(false),
@@ -98,6 +97,11 @@ impl Handle {
 
     pub(crate) fn status(&self) -> Status {
         self.complete(self.published.read(Status::clone))
+    }
+
+    /// Returns the leader to which this node sends its callers.
+    pub(crate) fn other_leader(&self) -> Option<NodeId> {
+        self.published.read(|status| status.leader.filter(|leader| *leader != status.id))
     }
 
     /// Adds the fields that only the transport knows, and the wait for the disk.

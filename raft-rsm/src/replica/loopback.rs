@@ -49,7 +49,7 @@ impl Loopback {
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {
-        self.server.handle.request_timeout
+        self.server.handle.forwarder.request_timeout
     }
 
     pub(crate) fn runtime(&self) -> Arc<dyn Runtime> {

@@ -35,6 +35,8 @@ pub struct Metrics {
     pub read_latencies: Latencies,
     /// The time that [`crate::Storage::write`] takes, with its sync.
     pub write_latencies: Latencies,
+    /// The latest result of [`crate::Storage::room_bytes`]. `None` on a host, and if the storage cannot tell.
+    pub room_bytes: Option<u64>,
     /// The counters of the connections, if the transport reports them.
     pub transport: Option<TransportCounters>,
 }
@@ -82,6 +84,7 @@ pub(crate) struct Recorded {
     pub(crate) proposal_latencies: Option<Box<Latencies>>,
     pub(crate) read_latencies: Option<Box<Latencies>>,
     pub(crate) write_latencies: Latencies,
+    pub(crate) room_bytes: Option<u64>,
 }
 
 impl Recorded {
@@ -123,6 +126,7 @@ impl Recorded {
             proposal_latencies: self.proposal_latencies.as_deref().cloned().unwrap_or_default(),
             read_latencies: self.read_latencies.as_deref().cloned().unwrap_or_default(),
             write_latencies: self.write_latencies.clone(),
+            room_bytes: self.room_bytes,
             transport,
         }
     }

@@ -225,6 +225,10 @@ impl<M: StateMachine> Raft<M> {
 
     /// Checks and serializes a command.
     fn draft(&self, known: Deduplicated<'_>, command: M::Command) -> Result<Draft, ProposeError> {
+        // The admission may depend on the state.
+        if self.handle.is_witness {
+            return Err(ProposeError::NotLeader { leader: self.handle.other_leader() });
+        }
         let panicked = |problem| ProposeError::NotAdmitted { problem: self.handle.failed(problem) };
         let admitted =
             catch(ADMISSION, || (self.validator.admission)(&command)).map_err(panicked)?;

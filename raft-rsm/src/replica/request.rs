@@ -88,35 +88,35 @@ impl Request {
         match self {
             Request::Propose { respond, .. } => respond.fail(match why {
                 Refusal::Busy => ProposeError::Busy,
-                Refusal::NoLeader => ProposeError::NotLeader { leader: None },
+                Refusal::NotLeader(leader) => ProposeError::NotLeader { leader },
                 Refusal::Stopped => ProposeError::Stopped,
             }),
             Request::Query { respond, .. } => respond.answer(Err(match why {
                 Refusal::Busy => QueryError::Busy,
-                Refusal::NoLeader => QueryError::NotLeader { leader: None },
+                Refusal::NotLeader(leader) => QueryError::NotLeader { leader },
                 Refusal::Stopped => QueryError::Stopped,
             })),
             Request::Change { respond, .. } | Request::Rejoin { respond, .. } => {
                 respond.answer(Err(match why {
                     Refusal::Busy => MembershipError::Busy,
-                    Refusal::NoLeader => MembershipError::NotLeader { leader: None },
+                    Refusal::NotLeader(leader) => MembershipError::NotLeader { leader },
                     Refusal::Stopped => MembershipError::Stopped,
                 }))
             }
             Request::Transfer { respond, .. } => respond.answer(Err(match why {
                 Refusal::Busy => TransferError::Busy,
-                Refusal::NoLeader => TransferError::NotLeader { leader: None },
+                Refusal::NotLeader(leader) => TransferError::NotLeader { leader },
                 Refusal::Stopped => TransferError::Stopped,
             })),
             Request::Snapshot(caller) => caller.answer(Err(match why {
                 Refusal::Busy => SnapshotError::Busy,
-                Refusal::NoLeader => SnapshotError::NothingApplied,
+                Refusal::NotLeader(_) => SnapshotError::NothingApplied,
                 Refusal::Stopped => SnapshotError::Stopped,
             })),
             Request::Confirm { respond, .. } => {
                 let _ = respond.send(Err(match why {
                     Refusal::Busy => ConfirmError::Busy,
-                    Refusal::NoLeader | Refusal::Stopped => ConfirmError::Ended,
+                    Refusal::NotLeader(_) | Refusal::Stopped => ConfirmError::Ended,
                 }));
             }
         }
@@ -126,7 +126,8 @@ impl Request {
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Refusal {
     Busy,
-    /// The node has no data yet, or a forwarded command was meant for a leader with another incarnation.
-    NoLeader,
+    /// The node has no data yet or is a witness, or a forwarded command was meant for a leader with another
+    /// incarnation. Holds the leader, if the caller should try that node.
+    NotLeader(Option<NodeId>),
     Stopped,
 }

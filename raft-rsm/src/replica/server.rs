@@ -25,7 +25,7 @@ use crate::replica::responder::{Proposer, Responder};
 use crate::subscription::{POLL_WAIT, Position};
 use crate::transport::{Reply, Service};
 use crate::versions::FIRST;
-use crate::{Access, Options, Principal, Quoted};
+use crate::{Access, Options, Principal, Quoted, witness};
 
 /// Passes client requests from the transport to the driver.
 pub(crate) struct Server {
@@ -134,6 +134,17 @@ impl Server {
             Caller::Anonymous | Caller::Node | Caller::Authenticated(_) => Sender::Client(client),
         };
         let request = match kind {
+            Kind::Snapshot | Kind::Backup if self.handle.is_witness => {
+                return Err(Objection::NotAdmitted(witness::HAS_NO_STATE.to_owned()));
+            }
+            // A witness decodes no command, because its program may be older than that of the full nodes.
+            _ if self.handle.is_witness
+                && !matches!(kind, Kind::Status | Kind::Reach | Kind::IsEmpty) =>
+            {
+                let failure = Failure::NotLeader { leader: self.handle.other_leader() };
+                reply.take().send(protocol::encode_response::<()>(Err(failure)));
+                return Ok(());
+            }
             Kind::Propose => self.proposal(sender, Deduplicated::Not, versions, body, reply)?,
             Kind::ProposeInSession => {
                 let (request, command) = protocol::read_first::<SessionRequest>(body)?;
@@ -273,7 +284,7 @@ impl Server {
         // another incarnation, it may lead another cluster with the same id, so it refuses the command.
         let own = self.handle.published.read(|status| status.incarnation);
         if leader.is_some_and(|expected| expected != own) {
-            request.refuse(Refusal::NoLeader);
+            request.refuse(Refusal::NotLeader(None));
             return Ok(None);
         }
         Ok(Some(request))

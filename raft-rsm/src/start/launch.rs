@@ -78,6 +78,7 @@ impl Start {
         let runtime = Arc::clone(&self.connections.runtime);
         let mut starting = Starting::new(self.options.clone(), &*machine, &runtime)?;
         self.check_service(machine.service()).await?;
+        let machine = if self.options.witness { Box::new(()) } else { machine };
         if self.begin.is_none() {
             let has_state = machine.saved_bookmark().is_some_and(|saved| !saved.is_empty());
             self.check_automatic(&starting, has_state)?;
@@ -245,8 +246,9 @@ impl Start {
             Some(Begin::Anew | Begin::Join) => self.connections.check_port().await?,
         }
         let runtime = Arc::clone(&self.connections.runtime);
+        let env = Env::new(self.storage.clone(), Arc::clone(&self.fs), runtime);
         let opening = Opening {
-            env: Env::new(self.storage.clone(), Arc::clone(&self.fs), runtime),
+            env: Env { is_witness: self.options.witness, ..env },
             cluster: &automatic.cluster,
             others: &*self.connections.connector(None),
         };

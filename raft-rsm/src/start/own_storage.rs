@@ -12,7 +12,7 @@ use super::source::NoSource;
 use crate::storage::own::{Discard, Found, OwnStorage};
 use crate::storage::repair::Examined;
 use crate::storage::{Env, FileStorageOptions, StateFolder, StorageError, StorageFactory};
-use crate::{Begin, Identity, Incarnation, ServeError};
+use crate::{Begin, Identity, ServeError};
 
 impl Opening<'_> {
     /// Runs an automatic start: opens the storage if it has data. Otherwise waits until the node knows its
@@ -43,7 +43,7 @@ impl Opening<'_> {
         begin: Begin,
         machine: &mut MachineSlot,
     ) -> Result<OwnStorage, ServeError> {
-        let Env { options, runtime, .. } = &self.env;
+        let options = &self.env.options;
         let found = Found::open(&self.env, factory, begin != Begin::Again).await?;
         let refuse = |problem| Err(StorageError::refused(&options.dir, problem).into());
         match (found, begin) {
@@ -59,7 +59,7 @@ impl Opening<'_> {
             ),
             (Found::Empty(dir), Begin::Anew | Begin::Join) => {
                 let (cluster, members) = begin.first_start(self).await?;
-                let incarnation = Incarnation(runtime.random());
+                let incarnation = self.env.new_incarnation();
                 let identity = Identity { cluster, node: options.node, incarnation };
                 Ok(dir.create(identity, members, false).await?)
             }

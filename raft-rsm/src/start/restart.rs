@@ -15,7 +15,7 @@ use crate::storage::data_dir::{DataDir, check_belongs};
 use crate::storage::repair::{self, Examined, Repair};
 use crate::storage::{Env, FileStorage, FileStorageOptions, StateFolder, StorageError, reserve};
 use crate::transport::Connector;
-use crate::{Cluster, Identity, ServeError, Storage};
+use crate::{Cluster, Identity, ServeError, Storage, witness};
 
 /// Holds a machine during the start. It is empty while another thread opens the machine's database.
 pub(super) type MachineSlot = Option<StartingMachine>;
@@ -80,6 +80,8 @@ impl Opening<'_> {
     ) -> Result<L::Storage, ServeError> {
         let Opening { env, cluster, others } = self;
         let own = data.identity();
+        witness::check_role(own.incarnation, env.is_witness)
+            .map_err(|problem| StorageError::refused(&env.options.dir, problem))?;
         if env.options.cluster.is_none() {
             let expected = cluster_of_others(own.node, own.cluster, cluster, *others).await;
             check_belongs(own, &FileStorageOptions { cluster: expected, ..env.options.clone() })?;

@@ -88,11 +88,12 @@ pub(crate) async fn await_source(
 /// The voter's durable log must be at least as up to date as `last`. A shorter log that ends in a later term
 /// suffices, because it has all committed entries of earlier terms (§5.4.3). Both nodes must also belong to
 /// the same cluster. That is proven if the voter's configuration contains the incarnation of `own`, because
-/// incarnations are random.
+/// incarnations are random. A witness does not count, because the replica may need a snapshot.
 fn is_source(status: &Status, own: Identity, last: EntryId) -> bool {
     let Status { id, incarnation, configuration, .. } = status;
     configuration.member(own.node).is_some_and(|member| member.incarnation == Some(own.incarnation))
         && status.running
+        && !status.is_witness()
         && configuration.is_voter_as(*id, *incarnation)
         && EntryId::new(status.last.term, status.durable) >= last
 }

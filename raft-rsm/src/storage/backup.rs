@@ -100,7 +100,9 @@ impl Inspection {
 
     /// Fails if a cluster could not be restored from a copy of the directory.
     fn restorable(mut self, fs: &dyn FileSystem, dir: &Path) -> Result<Inspection, StorageError> {
-        let problem = if self.lost.is_some() {
+        let problem = if self.identity.is_witness() {
+            crate::witness::HAS_NO_STATE
+        } else if self.lost.is_some() {
             "its repair is not complete; use the directory of another node"
         } else if let Some(damage) = self.damage.take() {
             return Err(damage);

@@ -118,6 +118,9 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
+        if dir.owner.identity.is_witness() {
+            return Err(StorageError::refused(&path, crate::witness::HAS_NO_STATE));
+        }
         // An interrupted recovery must not be checked like a backup: its directory may lack the sync marker,
         // and `file_list::damage` would count that as damage. Both that directory and a backup from an older
         // release are marked as unfinished, and have no file list. But a recovery always adds an identity to

@@ -15,6 +15,7 @@ use super::data_dir::{has_node_files, refuse_foreign, take_lock};
 use super::fs::{FileSystem, Lock, empty_if_missing, read_up_to};
 use super::{Env, FileStorage, StorageError};
 use crate::runtime::Job;
+use crate::witness;
 
 /// The name of the file that stores the incarnation. The file holds the incarnation twice, so that an
 /// incomplete write can be detected. It also holds the node id, so that a different node that starts on a
@@ -71,9 +72,9 @@ impl EmptyDir {
 /// Returns the incarnation that is stored in the directory, which must be locked. If there is none, generates
 /// a random one and stores it.
 pub(super) fn keep_incarnation(env: &Env) -> Result<Incarnation, StorageError> {
-    let Env { fs, options, runtime, .. } = env;
+    let Env { fs, options, .. } = env;
     let path = options.dir.join(INCARNATION);
-    let kept = keep(&**fs, &path, options.node, Incarnation(runtime.random()));
+    let kept = keep(&**fs, &path, options.node, env.new_incarnation());
     let incarnation = kept.map_err(StorageError::io("write", &path))?;
     fs.sync_dir(&options.dir).map_err(StorageError::io("sync", &options.dir))?;
     Ok(incarnation)
@@ -92,7 +93,10 @@ fn keep(
     let digits = text.get(..16).and_then(|digits| str::from_utf8(digits).ok());
     let stored = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(Incarnation);
     let stored = stored.filter(|stored| text.get(..len) == Some(text_of(*stored).as_bytes()));
-    let incarnation = stored.unwrap_or(drawn);
+    // The operator may have corrected the node's role since.
+    let has_role =
+        |it: &Incarnation| witness::has_incarnation(*it) == witness::has_incarnation(drawn);
+    let incarnation = stored.filter(has_role).unwrap_or(drawn);
     // Even a stored incarnation is written again, because the earlier process may have failed to sync it. The
     // text goes into a new file that replaces the old one, because a power failure could tear an overwrite of
     // the old file.

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use raft_core::LogIndex;
+use raft_core::{Incarnation, LogIndex};
 
 use super::background::LogTraffic;
 use super::fs::FileSystem;
 use super::{FileStorageOptions, StorageError};
 use crate::runtime::{Job, Runtime, blocking_with_cause};
+use crate::witness;
 
 #[derive(Clone)]
 pub(crate) struct Env {
@@ -17,6 +18,8 @@ pub(crate) struct Env {
     /// The index of the last entry that the state machine's database contains. `None` if no database is known
     /// to be in the data directory.
     pub(crate) database: Option<LogIndex>,
+    /// The value of [`crate::Options::witness`].
+    pub(crate) is_witness: bool,
     pub(crate) log_traffic: LogTraffic,
 }
 
@@ -26,7 +29,12 @@ impl Env {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Env {
-        Env { options, fs, runtime, database: None, log_traffic: LogTraffic::default() }
+        let log_traffic = LogTraffic::default();
+        Env { options, fs, runtime, database: None, is_witness: false, log_traffic }
+    }
+
+    pub(crate) fn new_incarnation(&self) -> Incarnation {
+        witness::new_incarnation(self.runtime.random(), self.is_witness)
     }
 
     /// Runs `work` on a thread that may block.

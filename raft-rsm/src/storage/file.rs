@@ -216,7 +216,7 @@ impl FileStorage {
             let identity = Identity {
                 cluster,
                 node: options.node,
-                incarnation: incarnation.unwrap_or_else(|| Incarnation(runtime.random())),
+                incarnation: incarnation.unwrap_or_else(|| env.new_incarnation()),
             };
             let owner = Owner::of(identity);
             DataDir::create(&**fs, &options.dir, owner.clone(), |dir| {

@@ -16,6 +16,7 @@ use crate::NodeArgs;
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::http::{Server, Serving};
+use crate::node::args::WITNESS;
 use crate::node::process::{NodeProcess, warn_of_plain_http};
 use crate::node::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
 use crate::node::systemd::notify;
@@ -24,10 +25,11 @@ use crate::stdio::say;
 /// The node options that a host refuses, each with the reason. The command `host` marks them as hidden, and
 /// hidden options are never taken from the environment or the configuration file. So a host refuses them only
 /// if they are on its command line.
-const ONLY_FOR_NODES: [(&[&str], &str); 5] = [
+const ONLY_FOR_NODES: [(&[&str], &str); 6] = [
     (&["auto", "init", "join", "rejoin"], "each start has the same command"),
     (&["advertise"], "the others reach a host at its address in --cluster"),
     (&["accept_change"], "it does not compare its program with the previous one"),
+    (&[WITNESS], "each of its replicas has a state"),
     (&["priority"], "hosts share the leaders evenly"),
     (&["idempotency_key_age", "idempotency_keys_max"], "a host takes no commands over HTTP"),
 ];
@@ -146,7 +148,8 @@ fn refuse_options_of_nodes(matches: &ArgMatches) -> Result<(), Failure> {
     let is_given =
         |id: &&&str| matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
     for (ids, reason) in ONLY_FOR_NODES {
-        if let Some(option) = ids.iter().find(is_given).map(|id| id.replace('_', "-")) {
+        if let Some(id) = ids.iter().find(is_given) {
+            let option = if *id == WITNESS { "witness".to_owned() } else { id.replace('_', "-") };
             let text = format!("a host does not take --{option}, because {reason}; leave it out");
             return Err(Failure::environment(text));
         }

@@ -29,6 +29,12 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     let status = node.replica.status();
     let leader = leader_if_taking_part(&status)
         .inspect_err(|_| node.caught_up_in_term.store(0, Ordering::Relaxed))?;
+    if status.is_witness() {
+        return Err(HttpError::unavailable(
+            "witness",
+            "the node is a witness, and serves no clients",
+        ));
+    }
     // Only a linearizable query proves that a follower has caught up with the leader. But such a query
     // costs a heartbeat round. So after one success in a term, later probes use a stale query, which checks
     // only that the state machine answers.

@@ -91,6 +91,10 @@ pub struct NodeArgs {
     /// with a higher number once that voter is healthy and has caught up [default: 0]
     #[arg(long, value_name = "N")]
     priority: Option<u32>,
+    /// Run as a witness: a voter that stores the log but no state, so that a small machine can be the
+    /// third node beside two large ones. Set this for one node, at all its starts: see docs/witness.md
+    #[arg(id = WITNESS, long = "witness")]
+    witness: bool,
     /// Start an election after one to two times this long without a leader. Choose at least ten
     /// times the longest round trip between two nodes: 1000 for 60 ms, 12000 for 1.2 s. If it is
     /// too short, the nodes keep electing new leaders. If it is long, clients wait longer for a new
@@ -180,17 +184,23 @@ pub struct NodeArgs {
     json: bool,
 }
 
-/// The name of a flag, and also its id, so that a program's own field `divergence_check_entries` has another id.
+// The ids of these two flags are no Rust names, so that a program's own fields have other ids.
 const CHECK_ENTRIES: &str = "divergence-check-entries";
+pub(crate) const WITNESS: &str = "as-witness";
 
 /// Returns the command `node`, with the program's own options `A`.
 pub(crate) fn node_command<A: Args>() -> Command {
     let mut command = NodeArgs::augment_args(Command::new("node"));
-    // Releases up to 0.1.5 lack this flag, so a program may have added it, and that one must keep working.
+    // Releases up to 0.1.5 lack these flags, so a program may have added one, and that one must keep working.
     let own = A::augment_args(command.clone());
-    if own.get_arguments().filter(|arg| arg.get_long() == Some(CHECK_ENTRIES)).count() > 1 {
-        let replaced = |arg: Arg| arg.long("replaced-divergence-check-entries").hide(true);
-        command = command.mut_arg(CHECK_ENTRIES, replaced);
+    let flags = [
+        (CHECK_ENTRIES, CHECK_ENTRIES, "replaced-divergence-check-entries"),
+        (WITNESS, "witness", "replaced-witness"),
+    ];
+    for (id, long, replaced) in flags {
+        if own.get_arguments().filter(|arg| arg.get_long() == Some(long)).count() > 1 {
+            command = command.mut_arg(id, |arg: Arg| arg.long(replaced).hide(true));
+        }
     }
     A::augment_args(command)
 }
@@ -327,6 +337,7 @@ impl NodeArgs {
             options.divergence_check_entries = entries;
         }
         options.priority = self.priority.unwrap_or(options.priority);
+        options.witness |= self.witness;
     }
 }
 
@@ -399,6 +410,21 @@ mod tests {
         let matches = node_command::<Own>().get_matches_from(line.split(' '));
         assert_eq!(Own::from_arg_matches(&matches).unwrap().divergence_check_entries, 7);
         assert_eq!(NodeArgs::from_arg_matches(&matches).unwrap().divergence_check_entries, None);
+    }
+
+    #[test]
+    fn programs_own_flag_witness_keeps_working() {
+        #[derive(Args)]
+        struct Own {
+            #[arg(long)]
+            witness: String,
+        }
+
+        assert!(settings("--id 1 --witness", |_| {}).options.witness);
+        let line = "node --cluster 1=a:1 --data d --id 1 --witness name";
+        let matches = node_command::<Own>().get_matches_from(line.split(' '));
+        assert_eq!(Own::from_arg_matches(&matches).unwrap().witness, "name");
+        assert!(!NodeArgs::from_arg_matches(&matches).unwrap().witness);
     }
 
     #[test]

@@ -261,7 +261,9 @@ async fn over_network(
     let Some(freshest) = freshest(&answers) else {
         return Err(no_members(answers.into_values().filter_map(Result::err)));
     };
-    let node = args.id.map_or(freshest.id, NodeId);
+    // If the witness is ahead of all full nodes, the backup gets a warning.
+    let full = answers.values().flatten().filter(|it| freshest.is_witness() && !it.is_witness());
+    let node = args.id.map_or(full.max_by_key(|it| it.last).unwrap_or(freshest).id, NodeId);
     let copy = download(&client, node, dir).await?;
     let tls_refusal = tls_refusals(&answers).pop();
     let statuses = answers.into_values().flatten().collect();
@@ -392,11 +394,17 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
     // The warning advises backing up a node that is ahead. Prefer a node other than the one just copied. The
     // copied node can be ahead of its own directory if it leads and has a slow disk, and a second backup of
     // it could then be outdated too.
-    let rank = |other: &&Status| (other.id != node, other.commit, other.role == Role::Leader);
+    let rank = |other: &&Status| {
+        (!other.is_witness(), other.id != node, other.commit, other.role == Role::Leader)
+    };
     if let Some(ahead) = statuses.iter().filter(is_ahead).max_by_key(rank) {
+        let remedy = match ahead.is_witness() {
+            true => "that node is a witness, so back up a full node once it has caught up",
+            false => "back up that node instead",
+        };
         warnings.push(format!(
             "the backup is outdated: it ends with entry {} of term {}, but node {} has reached entry {} in term {}; \
-             back up that node instead",
+             {remedy}",
             last.index, last.term, ahead.id, ahead.commit, ahead.last.term
         ));
     } else if let (None, Some(refusal)) = (leader, refusal) {

@@ -251,6 +251,9 @@ pub(super) fn summary_text(found: &Inspection, checked: &Checked) -> String {
     let raft_rsm::Identity { cluster, node, incarnation } = found.identity;
     let mut lines =
         vec![format!("node     {node} of cluster {cluster}, incarnation {incarnation}")];
+    if found.identity.is_witness() {
+        lines.push("role     witness, without a state".to_owned());
+    }
     if let Some(GroupLabel { cluster, id, machine, .. }) = &found.group {
         lines.push(format!("group    {id} of cluster {cluster}, machine {}", one_line(machine)));
     }
@@ -310,6 +313,7 @@ pub(super) fn summary_json(found: &Inspection, checked: &Checked) -> Value {
         "cluster": found.identity.cluster.to_string(),
         "node": found.identity.node.0,
         "incarnation": found.identity.incarnation.to_string(),
+        "witness": found.identity.is_witness(),
         "group": found.group.as_ref().map(|GroupLabel { cluster, id, machine, .. }| {
             json!({ "id": id, "machine": machine, "cluster": cluster.to_string() })
         }),

@@ -126,11 +126,12 @@ pub(super) fn printout(survey: &Survey, json: bool) -> Result<Printout, Failure>
     let number = |number: Option<u64>| number.map_or_else(none, |number| number.to_string());
     let rows = view.rows();
     let cells = rows.iter().map(|row| {
-        let is_leader = view.leader == Some(row.member.id);
+        let witness = if row.is_witness { ", witness" } else { "" };
+        let leads = if view.leader == Some(row.member.id) { ", leads" } else { "" };
         [
             row.member.id.to_string(),
             row.member.address.clone(),
-            format!("{}{}", row.role, if is_leader { ", leads" } else { "" }),
+            format!("{}{witness}{leads}", row.role),
             row.member.incarnation.map_or_else(none, |incarnation| incarnation.to_string()),
             row.reachable.cell().to_owned(),
             row.last.map_or_else(none, log_end_cell),
@@ -354,6 +355,12 @@ pub(super) fn why_no_candidate(view: &View, to: Option<NodeId>) -> String {
     findings
         .retain(|it| it.severity >= Severity::Unsafe && it.nodes.first().is_some_and(is_wanted));
     let mut parts = Vec::from_iter(findings.iter().map(ToString::to_string));
+    let witnesses = view.rows().into_iter().filter(|it| it.is_witness && is_wanted(&it.member.id));
+    parts.extend(
+        witnesses.map(|it| {
+            format!("node {} is a witness, which cannot serve as the leader", it.member.id)
+        }),
+    );
     parts.push(format!("in force are {}", in_words(&view.configuration)));
     format!("; {}", parts.join("; "))
 }
@@ -399,9 +406,10 @@ pub(super) async fn snapshot(args: SnapshotArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the members that answer, and the other members. Fails if none answers.
+/// Returns the full members that answer, and the other full members. Fails if none answers.
 fn reachable_members(view: &View) -> Result<(Vec<NodeId>, Vec<NodeId>), Failure> {
-    let rows = view.rows();
+    let mut rows = view.rows();
+    rows.retain(|row| !row.is_witness);
     let ids = |is_reachable: bool| {
         let rows = rows.iter().filter(|row| (row.reachable == Reachable::Yes) == is_reachable);
         Vec::from_iter(rows.map(|row| row.member.id))
@@ -409,7 +417,7 @@ fn reachable_members(view: &View) -> Result<(Vec<NodeId>, Vec<NodeId>), Failure>
     let reachable = ids(true);
     if reachable.is_empty() {
         return Err(Failure::environment(
-            "no snapshot was taken, because the nodes that answer are no members; correct --cluster",
+            "no snapshot was taken, because the nodes that answer are no members, or have no state; correct --cluster",
         ));
     }
     Ok((reachable, ids(false)))

@@ -131,12 +131,13 @@ fn without_comparison(survey: &Survey) -> Option<NodeId> {
     compared(survey).into_iter().find_map(|(id, index)| index.is_none().then_some(id))
 }
 
-/// Returns each voter's `responses_compared`, unless there is only one voter.
+/// Returns each full voter's `responses_compared`, unless there is only one.
 fn compared(survey: &Survey) -> Vec<(NodeId, Option<LogIndex>)> {
-    let voters = freshest(&survey.statuses).map(|it| it.configuration.voters());
+    let Some(freshest) = freshest(&survey.statuses) else { return Vec::new() };
+    let mut voters = Vec::from_iter(freshest.configuration.voters().iter().map(|voter| voter.id));
+    voters.retain(|id| !freshest.witnesses().contains(id));
     let index_of = |id| survey.statuses.get(&id)?.as_ref().ok()?.responses_compared;
-    let voters = voters.filter(|it| it.len() > 1).unwrap_or_default();
-    voters.iter().map(|voter| (voter.id, index_of(voter.id))).collect()
+    voters.iter().filter(|_| voters.len() > 1).map(|id| (*id, index_of(*id))).collect()
 }
 
 /// Returns the findings because of which no node should be stopped.
@@ -266,16 +267,16 @@ fn row_cells(row: &Row<'_>) -> [String; 16] {
             return cells;
         }
     };
+    let role = match status.lost {
+        Some(_) => "repairing",
+        None if status.is_removed() => "removed",
+        None => role(status),
+    };
     [
         id,
         address,
         "yes".to_owned(),
-        match status.lost {
-            Some(_) => "repairing",
-            None if status.is_removed() => "removed",
-            None => role(status),
-        }
-        .to_owned(),
+        if status.is_witness() { format!("{role}, witness") } else { role.to_owned() },
         status.term.to_string(),
         status.leader.map_or_else(none, |leader| leader.to_string()),
         status.commit.to_string(),

@@ -67,6 +67,7 @@ pub(super) struct View {
 pub(super) struct MemberRow<'v> {
     pub(super) member: &'v Member,
     pub(super) role: &'static str,
+    pub(super) is_witness: bool,
     pub(super) reachable: Reachable,
     /// The last entry of the member's log.
     pub(super) last: Option<EntryId>,
@@ -156,7 +157,9 @@ impl View {
         let durable = status.map(|s| s.durable.0);
         let lag = durable.zip(leader_last).map(|(durable, end)| end.saturating_sub(durable));
         let role = role(&self.configuration, member);
-        MemberRow { member, role, reachable, last, durable, lag }
+        let is_witness =
+            freshest(&self.statuses).is_some_and(|it| it.witnesses().contains(&member.id));
+        MemberRow { member, role, is_witness, reachable, last, durable, lag }
     }
 
     /// Returns a JSON object with the leader, whether a joint configuration is in force, and the
@@ -168,6 +171,7 @@ impl View {
                 "id": row.member.id.0,
                 "address": row.member.address,
                 "role": row.role,
+                "witness": row.is_witness,
                 "incarnation": row.member.incarnation.map(|incarnation| incarnation.to_string()),
                 "reachable": matches!(row.reachable, Reachable::Yes | Reachable::OtherIncarnation),
                 "busy": row.reachable == Reachable::Busy,

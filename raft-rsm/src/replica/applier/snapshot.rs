@@ -94,6 +94,10 @@ impl Applier {
             image_bytes = reader.len_bytes();
             match self.shared.queue.take_staged(meta.last.index).filter(|it| it.meta == meta) {
                 Some(staged) => self.replace_state(*staged)?,
+                None if self.is_witness => {
+                    self.applied = meta.last;
+                    self.configuration = meta.configuration;
+                }
                 None => self.read_image(reader).map_err(|error| unreadable(meta.last, &error))?,
             }
             self.save()?;

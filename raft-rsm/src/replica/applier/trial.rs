@@ -174,6 +174,9 @@ impl Applier {
             ))
         };
         let (owner, log) = data.log()?;
+        if owner.identity.is_witness() {
+            return Err(refused(crate::witness::HAS_NO_STATE));
+        }
         if owner.lost.is_some() {
             return Err(refused("its repair is not complete; use the data of another node"));
         }

@@ -20,6 +20,7 @@ use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
 use crate::replica::applier::{Installed, Report, Summary, Work};
 use crate::replica::intake::Completion;
+use crate::sync::lock;
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 impl Driver {
@@ -125,7 +126,8 @@ impl Driver {
                 drop(entries);
                 self.meter.applied(last.index, state.now);
                 duties.machine_worked(summary.busy_micros, state);
-                if state.leads() && last.term == state.node.term() {
+                // A witness has no state, so it never does the work of a leader.
+                if state.leads() && last.term == state.node.term() && !state.options.witness {
                     state.clock.own_term_applied(last.term, summary.time, state.now);
                     if state.up_to_date_in != Some(last.term) {
                         state.up_to_date_in = Some(last.term);
@@ -228,7 +230,10 @@ impl Driver {
                 result?;
                 duties.storage_checked();
             }
-            Completion::FreeSpace(bytes) => duties.free_space_measured(bytes, state),
+            Completion::FreeSpace(bytes) => {
+                lock(&self.io.handle().metrics).room_bytes = bytes;
+                duties.free_space_measured(bytes, state);
+            }
             Completion::PeerStatus(peer, status) => {
                 duties.peer_status_arrived(peer, status.map(|status| *status), state);
             }

@@ -330,6 +330,7 @@ impl Io {
                 id: options.core.id,
                 image_bytes_max: options.snapshot_bytes_max,
                 has_folder: location == StateLocation::Folder,
+                is_witness: options.witness,
                 staging: staging.clone(),
                 chunks: Arc::clone(&chunks),
                 intake: Arc::clone(&stop.handle.intake),

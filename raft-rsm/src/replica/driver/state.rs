@@ -19,7 +19,7 @@ use crate::replica::snapshot_transfer::sending::Answers;
 use crate::replica::wait::Wait;
 use crate::status::Refused;
 use crate::storage::baseline::Baseline;
-use crate::versions;
+use crate::{versions, witness};
 
 /// The core, and the related state. This struct is plain data, so a test can give it to any part of the
 /// driver. All times are on the runtime's clock.
@@ -220,6 +220,11 @@ impl State {
 
     pub(super) fn is_member(&self, id: NodeId) -> bool {
         self.node.configuration().contains(id)
+    }
+
+    /// Returns whether the configuration shows that the member `id` is a witness.
+    pub(super) fn is_witness(&self, id: NodeId) -> bool {
+        self.node.configuration().member(id).is_some_and(witness::is_member)
     }
 
     pub(super) fn other_members(&self) -> Vec<NodeId> {

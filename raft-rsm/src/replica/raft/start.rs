@@ -29,7 +29,7 @@ use crate::runtime::Job;
 use crate::storage::StorageError;
 use crate::storage::baseline::BaselineFile;
 use crate::sync::Watcher;
-use crate::{Runtime, TlsStatus};
+use crate::{Runtime, TlsStatus, versions, witness};
 
 const NO_BASELINE: &str = "accept_change needs a node with a data directory of its own";
 
@@ -116,7 +116,10 @@ impl Starting {
             let mut batch = Box::<Batch>::default();
             loop {
                 poll_fn(|cx| intake.poll_take(cx, &mut batch)).await;
-                batch.requests.drain(..).for_each(|request| request.refuse(Refusal::NoLeader));
+                batch
+                    .requests
+                    .drain(..)
+                    .for_each(|request| request.refuse(Refusal::NotLeader(None)));
                 batch.packets.clear();
                 batch.disconnected.clear();
                 for completion in batch.completions.drain(..) {
@@ -156,10 +159,17 @@ impl Starting {
     ) -> Result<(), StartError> {
         let Parts { storage, files, transport, connector, runtime } = parts;
         let handle = &self.replica.raft.handle;
-        let options = self.options.clone();
+        let mut options = self.options.clone();
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (mut restored, lost) = storage.load_partial().await?;
-        let baseline = files.baseline().map(Arc::new);
+        witness::check_role(restored.incarnation, options.witness).map_err(StartError::Options)?;
+        let mut baseline = files.baseline().map(Arc::new);
+        if options.witness {
+            // A witness has no responses to compare. It may still share its options with the full nodes.
+            baseline = None;
+            options.accept_change = None;
+            options.divergence_check_entries = 0;
+        }
         let (check, service) = match &baseline {
             Some(file) => {
                 let program = (machine.machine.service(), machine.machine.command_shapes());
@@ -190,7 +200,7 @@ impl Starting {
 
         let free_bytes = storage.room_bytes().await;
         let mut first = first_status(&node, snapshot, storage.log_bytes(), &options);
-        first.version_known = own_version;
+        first.version_known = if options.witness { versions::UNKNOWN } else { own_version };
         handle.published.change(|status| {
             // The node may still be waiting after this step of the start, so the new status keeps `waits_for`.
             // Otherwise the handle would still have the `WaitKind`, but no text for it.
@@ -275,6 +285,9 @@ pub(super) fn with_parts(
     parts: Parts,
 ) -> BoxFuture<'static, Result<AnyRaft, StartError>> {
     Box::pin(async move {
+        if options.witness {
+            return Err(StartError::Options("start a witness through `ServeOptions`"));
+        }
         let mut starting = Starting::new(options, &*machine, &parts.runtime)?;
         starting.launch(StartingMachine::new(machine), parts).await?;
         Ok(starting.replica)

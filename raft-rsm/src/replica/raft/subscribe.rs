@@ -38,7 +38,7 @@ impl<M: StateMachine> Raft<M> {
         // A node that has stopped may have no runtime. Its stream ends at the first poll.
         let runtime = self.handle.runtime().unwrap_or_else(|| Arc::new(ThreadRuntime::new()));
         let raft = self.clone();
-        Subscription::new(runtime, self.handle.request_timeout, move |seen| {
+        Subscription::new(runtime, self.handle.forwarder.request_timeout, move |seen| {
             raft.clone().poll(query.clone(), seen)
         })
     }

@@ -20,7 +20,7 @@ use raft_core::{LogIndex, NodeId, SnapshotMeta};
 use self::destination::{Arrival, Destination, Finished, WriteError};
 use self::held::Held;
 pub(crate) use self::staging::Staging;
-use crate::codec::image::STUB_BYTES;
+use crate::codec::image::{STUB, STUB_BYTES};
 use crate::error::{StopReason, with_causes};
 use crate::replica::applier::{Installed, Staged};
 use crate::replica::intake::{Completion, Intake};
@@ -132,6 +132,7 @@ pub(crate) struct Receiving {
     pub(crate) image_bytes_max: u64,
     /// Whether the machine's database is in the data directory.
     pub(crate) has_folder: bool,
+    pub(crate) is_witness: bool,
     pub(crate) staging: Option<Arc<Staging>>,
     pub(crate) chunks: Arc<Chunks>,
     pub(crate) intake: Arc<Intake>,
@@ -201,7 +202,12 @@ impl Receiving {
             match next {
                 // A damaged chunk is handled like a lost one: the sender repeats it.
                 Some(Ok(chunk)) if !chunk.is_sound() => self.count_damaged(&chunk),
-                Some(Ok(chunk)) => {
+                Some(Ok(mut chunk)) => {
+                    // A witness stores a stub at the first chunk. The sender accepts the early `Done`.
+                    if self.is_witness {
+                        let data = Bytes::from_static(&STUB);
+                        chunk = SnapshotChunk { offset: 0, image_bytes: STUB_BYTES, data, ..chunk };
+                    }
                     let name = Name { from: chunk.from, transfer: chunk.transfer };
                     let image_bytes = chunk.image_bytes;
                     // The box keeps the task small while no snapshot arrives.

@@ -5,7 +5,7 @@ use raft_core::{Configuration, Member, NodeId, Role};
 use super::round::{Answer, Round};
 use crate::codec::refusal::Symptom;
 use crate::identity::hash;
-use crate::{Cluster, ClusterId, Incarnation, Status};
+use crate::{Cluster, ClusterId, Incarnation, Status, witness};
 
 /// The deciding node's own identity and settings.
 pub(super) struct Own<'a> {
@@ -134,6 +134,9 @@ impl Own<'_> {
             let missing = self.describe(round, |answer| !is_ready(answer));
             format!("a node with data, or for all listed nodes to found a cluster ({missing})")
         })?;
+        let witnesses = first.voters().iter().filter(|it| witness::is_member(it)).map(|it| it.id);
+        witness::check_voters(&Vec::from_iter(witnesses), first.voters().len())
+            .map_err(|problem| format!("an operator: {problem}"))?;
         // Only the first listed voter founds the cluster. With several founders, the nodes could split
         // between two clusters.
         match first.voters().first().filter(|founder| founder.id != id) {

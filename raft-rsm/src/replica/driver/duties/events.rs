@@ -34,6 +34,9 @@ impl Duties {
         status: Option<Status>,
         state: &mut State,
     ) {
+        if let Some(status) = &status {
+            self.snapshots.take_status(status, state);
+        }
         let Some(identity) = &mut self.identity else { return };
         if state.settings.is_on_host && status.is_some() {
             identity.host_answered(peer, true);

@@ -226,7 +226,8 @@ impl Health {
             let lacking = voters.iter().filter(|id| is_down(id) || is_full(id)).count();
             voters.len().cast_signed() - 2 * lacking.cast_signed()
         };
-        let can_lead = |id: &NodeId| !is_down(id) && self.of(*id).is_none();
+        let can_lead =
+            |id: &NodeId| !is_down(id) && self.of(*id).is_none() && !state.is_witness(*id);
         let impaired = Vec::from_iter(target.iter().filter_map(|id| Some((*id, self.of(*id)?))));
         let refusal = |lack| {
             let texts = Vec::from_iter(impaired.iter().map(|(id, it)| format!("node {id} {it}")));
@@ -241,7 +242,7 @@ impl Health {
         if impaired.is_empty() || target.iter().any(can_lead) || !present.iter().any(can_lead) {
             return Ok(());
         }
-        Err(match impaired.iter().find(|(id, _)| self.recovers(*id)) {
+        Err(match impaired.iter().find(|(id, _)| self.recovers(*id) && !state.is_witness(*id)) {
             Some((id, _)) => Objection::WaitFor(*id),
             None => refusal("no voter that can lead"),
         })

@@ -26,6 +26,7 @@ use crate::replica::driver::callers::Callers;
 use crate::replica::driver::peer_message::SupportedVersions;
 use crate::replica::driver::state::State;
 use crate::replica::responder::ChangeCaller;
+use crate::witness;
 
 #[derive(Default)]
 pub(super) struct Membership {
@@ -157,7 +158,7 @@ impl Membership {
         }
         let change = MembershipChange::rejoin(member.clone(), state.node.configuration(), may_move);
         let was_idle = self.current.is_none();
-        // The same nodes remain the voters, so there is nothing to judge.
+        // The same nodes remain the voters, so their health does not matter.
         self.look_up(change, caller, state, callers, &|_, _| Ok(()));
         if let Some(current) = self.current.as_mut().filter(|_| was_idle) {
             current.rejoining = Some(member);
@@ -194,6 +195,8 @@ impl Membership {
         let change = if lookup.asked.is_empty() { Ok(lookup.change) } else { lookup.result(state) };
         let begun = verdict.and(change).and_then(|change| {
             let target = change.target(state.node.configuration());
+            check_witnesses(&target, state)
+                .map_err(|problem| MembershipError::Invalid { problem })?;
             state.node.change_membership_checked(&target)?;
             Ok(target)
         });
@@ -279,7 +282,12 @@ impl Membership {
         };
         // The leader learns of a new voter's impairment only while that node catches up.
         let is_healthy = judge(target, state).is_ok();
-        match new_voters.run(state, upgrade, is_healthy) {
+        // The same goes for a new voter's role.
+        let checked = match check_witnesses(target, state) {
+            Err(problem) if state.node.cancel_change() => Err(problem),
+            Ok(()) | Err(_) => new_voters.run(state, upgrade, is_healthy),
+        };
+        match checked {
             Ok(ask_at) => lookup_until.min(ask_at),
             Err(problem) => {
                 self.ended(Err(MembershipError::Invalid { problem }), state, callers);
@@ -311,6 +319,22 @@ impl Membership {
             caller.answer(Err(MembershipError::Stopped));
         }
     }
+}
+
+/// Fails if a leader must not change the voters to those of `target`, because of their roles. A cluster that was
+/// founded with too many witnesses can still get more full nodes, and remove one witness after the other.
+fn check_witnesses(target: &Configuration, state: &State) -> Result<(), String> {
+    let is_witness = |voter: &&Member| match voter.incarnation {
+        Some(incarnation) => witness::has_incarnation(incarnation),
+        None => state.is_witness(voter.id),
+    };
+    let witnesses = Vec::from_iter(target.voters().iter().filter(is_witness).map(|it| it.id));
+    let present = state.node.configuration().voters().iter().filter(|it| witness::is_member(it));
+    let is_no_worse = witnesses.len() <= present.count() && witnesses.len() < target.voters().len();
+    if is_no_worse || !state.leads() {
+        return Ok(());
+    }
+    witness::check_voters(&witnesses, target.voters().len())
 }
 
 #[cfg(test)]

@@ -334,9 +334,10 @@ fn may_exchange(state: &State) -> bool {
     state.node.leader().is_some() && !state.is_unchecked()
 }
 
+/// Leaves out a witness, which has no responses.
 fn other_voters(state: &State) -> Vec<NodeId> {
     let mut members = state.other_members();
-    members.retain(|id| state.node.configuration().is_voter(*id));
+    members.retain(|id| state.node.configuration().is_voter(*id) && !state.is_witness(*id));
     members
 }
 

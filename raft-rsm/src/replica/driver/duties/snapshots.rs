@@ -10,6 +10,7 @@
 
 mod compaction;
 mod database;
+mod full_voters;
 mod pending_compaction;
 mod refusal;
 mod replay_time;
@@ -62,6 +63,9 @@ pub(super) struct Snapshots {
     /// start the previous program.
     pub(super) is_state_suspect: bool,
     pub(super) location: StateLocation,
+    /// A witness stores only stubs. Each of its compactions is pending at first, because it takes no snapshot for
+    /// a caller or for a short replay.
+    is_witness: bool,
     /// The last entry of the newest snapshot in storage.
     newest: Option<EntryId>,
     /// The size of the newest snapshot's image, which is the serialized state, in bytes. 0 if the
@@ -107,12 +111,14 @@ impl Snapshots {
             compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
             replay_time: ReplayTime::new(state.node.last().index),
             limits_replay: stored.location != StateLocation::Folder
+                && !state.options.witness
                 && ReplayTime::applies(&state.options),
             keeps_log: false,
             uncompacted: None,
             pending: None,
             is_state_suspect: false,
             location: stored.location,
+            is_witness: state.options.witness,
             newest: stored.snapshot,
             image_bytes: 0,
             is_applied: false,
@@ -138,7 +144,13 @@ impl Snapshots {
         disk: &DiskSpace,
         followers: &Followers,
     ) -> Duration {
-        let Some(pending) = self.pending.take() else { return NEVER };
+        let Some(mut pending) = self.pending.take() else { return NEVER };
+        if self.is_witness
+            && let Some(ask_at) = pending.full_voters.ask(pending.snapshot.last.index, state)
+        {
+            self.pending = Some(pending);
+            return ask_at;
+        }
         let log = self.measure_log(state, disk);
         let is_log_long = self.compaction.is_halfway_to_next_snapshot(&log);
         let due_at = pending.due_at(state, disk, followers, is_log_long);
@@ -148,6 +160,12 @@ impl Snapshots {
         }
         self.compact_now(pending.snapshot, state);
         NEVER
+    }
+
+    pub(super) fn take_status(&mut self, status: &Status, state: &State) {
+        if let Some(pending) = &mut self.pending {
+            pending.full_voters.take_status(status, pending.snapshot.last.index, state);
+        }
     }
 
     fn compact_now(&mut self, snapshot: SnapshotMeta, state: &mut State) {
@@ -461,7 +479,7 @@ impl Snapshots {
         let Some((wanted, since)) = self.restoring.take().map(|it| *it) else { return };
         if let (Some(database), STUB_BYTES) = (&mut self.database, image_bytes) {
             database.found_stub();
-        } else if image_bytes > 0 {
+        } else if image_bytes > STUB_BYTES {
             let node = state.node.id();
             let took = state.now.saturating_sub(since);
             tracing::info!(%node, %last, image_bytes, ?took, "restored the state from a snapshot");
@@ -480,9 +498,9 @@ impl Snapshots {
         self.database.is_some() && self.image_bytes <= STUB_BYTES
     }
 
-    /// Whether a follower must wait until the node has written a whole snapshot.
+    /// Whether a follower must wait until the node has written a whole snapshot, which a witness never does.
     pub(super) fn has_nothing_to_send(&self) -> bool {
-        self.location != StateLocation::Folder && self.lacks_state()
+        self.is_witness || (self.location != StateLocation::Folder && self.lacks_state())
     }
 
     /// Returns the last entry in the newest snapshot.

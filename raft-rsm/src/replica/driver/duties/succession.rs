@@ -15,6 +15,7 @@
 //! - Leading does not cause the impairments that end a leadership. In particular, a leader that lags under its
 //!   own load keeps its role.
 //! - A hang or a priority counts only after a wait, which grows with each repetition.
+//! - A witness hands over to any full voter, and no other reason chooses a witness.
 //! - Priorities move the role only upwards, and not soon after an operator has moved it.
 
 use std::cmp::Reverse;
@@ -61,6 +62,8 @@ pub(super) enum Reason {
     /// This voter has a higher priority, has been healthy for a while, and stores entries quickly
     /// (`priorities.rs`).
     Priority(NodeId),
+    /// This node is a witness, which can answer no request.
+    Witness,
 }
 
 /// The state of the members, borrowed from other duties.
@@ -138,6 +141,9 @@ impl Succession {
             Reason::Priority(_) => {
                 tracing::info!(%node, %to, "a voter has a higher priority; transferring leadership");
             }
+            Reason::Witness => {
+                tracing::info!(%node, %to, "this node is a witness; transferring leadership")
+            }
         }
         Some(to)
     }
@@ -145,6 +151,16 @@ impl Succession {
     /// Returns the voters that may take over for this reason, the best one first.
     fn targets(&self, reason: Reason, view: View<'_>, state: &State) -> Vec<NodeId> {
         match reason {
+            // The log of a witness does not grow while it leads, so it can wait until a voter has all of it. That
+            // answer also shows that the voter is up, so no transfer waits for the failed leader.
+            Reason::Witness => {
+                let peers = state.node.status().peers;
+                let last = state.node.last().index;
+                let has_log =
+                    |id: &NodeId| peers.iter().any(|it| it.id == *id && it.matched == last);
+                view.successors(state).into_iter().filter(has_log).collect()
+            }
+            _ if state.options.witness => Vec::new(),
             Reason::Shutdown => view.successors(state),
             Reason::Operator(chosen) => {
                 // Under heavy load all voters lag, and a lagging successor is no worse than this leader.
@@ -271,13 +287,14 @@ impl Succession {
 }
 
 impl View<'_> {
-    /// Returns the other voters, the best successor first. A voter that is far behind in the log ranks below an
+    /// Returns the other full voters, the best successor first. A voter that is far behind in the log ranks below an
     /// impaired one, because a transfer to it would time out.
     pub(super) fn successors(self, state: &State) -> Vec<NodeId> {
         let node = &state.node;
         let mut peers = node.status().peers;
         let stays = |id| node.configuration().voters().iter().any(|voter| voter.id == id);
         peers.retain(|peer| stays(peer.id) && node.forgetful().all(|id| id != peer.id));
+        peers.retain(|peer| !state.is_witness(peer.id));
         peers.sort_by_key(|peer| {
             let id = peer.id;
             let answers = self.followers.answers(id, state);

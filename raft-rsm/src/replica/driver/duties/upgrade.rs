@@ -247,7 +247,7 @@ impl Upgrade {
 
     /// Returns the members that prevent the activation of a version that this leader offers.
     fn awaited(&self, state: &State) -> Vec<NodeId> {
-        if !state.leads() || self.trial.has_failed() {
+        if !state.leads() || self.trial.has_failed() || state.options.witness {
             return Vec::new();
         }
         let library = self.offer(state).offered_library();

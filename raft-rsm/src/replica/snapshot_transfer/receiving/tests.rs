@@ -153,6 +153,7 @@ impl Receiver {
         let storage = Arc::new(storage());
         let receiving = Receiving {
             has_folder: false,
+            is_witness: false,
             staging: None,
             id: RECEIVER,
             image_bytes_max: 1 << 30,

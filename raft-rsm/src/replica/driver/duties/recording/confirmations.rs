@@ -6,6 +6,7 @@ use crate::replica::checksum::{ChecksumPoint, RESETS_MAX, is_reset};
 use crate::replica::driver::duties::divergence::is_majority;
 use crate::status::Divergence;
 use crate::storage::baseline::Recorded;
+use crate::witness;
 
 /// The node keeps this many of its latest checksums, so that it can answer a voter that lags by some seconds.
 const RECENT_MAX: usize = 16;
@@ -133,8 +134,9 @@ impl Confirmations {
         };
         point.answers.retain(|(voter, _)| *voter != peer);
         point.answers.push((peer, told == point.message()));
-        let mut voters = members.voters().iter().chain(members.outgoing());
-        point.recorded.is_confirmed |= voters.all(|it| it.id == self.id || point.agrees(it.id));
+        let voters = members.voters().iter().chain(members.outgoing());
+        let mut full = voters.filter(|it| !witness::is_member(it));
+        point.recorded.is_confirmed |= full.all(|it| it.id == self.id || point.agrees(it.id));
     }
 
     /// Returns the questions for the latest point and for the resets. `voters` are the other voters.

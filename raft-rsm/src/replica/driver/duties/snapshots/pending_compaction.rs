@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raft_core::{PeerStatus, Replication, SnapshotMeta};
 
+use super::full_voters::FullVoters;
 use super::{DiskSpace, Followers, State};
 
 /// The longest time for which a leader waits for its followers.
@@ -23,11 +24,13 @@ const NEW_ENTRIES_MIN: u64 = 16;
 pub(super) struct PendingCompaction {
     pub(super) snapshot: SnapshotMeta,
     stored_at: Duration,
+    /// Only a witness waits for these.
+    pub(super) full_voters: FullVoters,
 }
 
 impl PendingCompaction {
     pub(super) fn new(snapshot: SnapshotMeta, state: &State) -> PendingCompaction {
-        PendingCompaction { snapshot, stored_at: state.now }
+        PendingCompaction { snapshot, stored_at: state.now, full_voters: FullVoters::default() }
     }
 
     pub(super) fn due_at(
