@@ -20,6 +20,7 @@ pub mod stale;
 mod state_machine_safety;
 mod stored;
 mod view;
+mod witness_log;
 
 use std::time::Duration;
 

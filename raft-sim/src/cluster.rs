@@ -14,6 +14,7 @@
 //! - `databases.rs`: decides whether the state of a node is in a database.
 //! - `own_storage.rs`: decides whether a node uses a user-defined storage (`minimal_storage.rs`).
 //! - `priorities.rs`: draws priorities, and checks that the leadership follows them.
+//! - `witness.rs`: tells the witness from the full nodes.
 //! - `node_tasks.rs`: tasks of the service in the process of each node.
 //! - `controls.rs`: starts the tasks of a scenario, and makes the nodes refuse their snapshots.
 //! - `ports.rs`: the transport and the connector of a node.
@@ -44,6 +45,7 @@ mod respondents;
 mod rot;
 mod start;
 mod upgrades;
+pub(crate) mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -180,6 +180,28 @@ impl Plan {
     pub fn members(&self) -> usize {
         self.setups.iter().filter(|setup| !setup.is_spare).count()
     }
+
+    /// Makes one node a witness in a sixth of the seeds. The draw prefers clusters of three, which need each of
+    /// their nodes. A spare node joins as a witness later.
+    pub(crate) fn with_drawn_witness(mut self) -> Plan {
+        let mut random = Random::new(self.seed).fork("witness");
+        let share = match self.members() {
+            0..=2 => 0.1,
+            3 => 0.35,
+            _ => 0.11,
+        };
+        let has_witness = self.setups.iter().any(|setup| setup.options.witness);
+        if !has_witness && random.chance(share) {
+            let joins = self.members() < 3 || random.chance(0.15);
+            let mut nodes =
+                Vec::from_iter(self.setups.iter_mut().filter(|it| it.is_spare == joins));
+            let at = random.index(nodes.len());
+            if let Some(setup) = nodes.get_mut(at) {
+                setup.options.witness = true;
+            }
+        }
+        self
+    }
 }
 
 /// Draws the faults of a run. Each run has only a random selection of the allowed kinds, so that
@@ -424,6 +446,9 @@ impl fmt::Display for Plan {
         )?;
         if let Some(setup) = setups.first() {
             writeln!(f, "node 1: {:?}", setup.options)?;
+        }
+        if let Some(setup) = setups.iter().find(|setup| setup.options.witness) {
+            writeln!(f, "witness: node {}", setup.options.core.id)?;
         }
         writeln!(f, "network: {baseline:?}")?;
         for planned in faults {

@@ -22,6 +22,7 @@ use crate::network::NetworkCounters;
 /// These kinds of [`Event::Fault`] report normal work, so they are counted in [`Counts::workload`] instead of
 /// `Counts::faults`.
 pub(crate) const HAND_OVER: &str = "hand-over by priority";
+pub(crate) const WITNESS_HAND_OVER: &str = "hand-over by a witness";
 pub(crate) const LEADER_WORK: &str = "work of a leader";
 
 /// The keys in [`Counts::workload`] that count early applies, in which a node applies an entry before the
@@ -228,7 +229,9 @@ impl Counts {
                 CallOutcome::Maybe => self.calls_maybe += 1,
             },
             Event::OperationBegan { .. } => self.operations += 1,
-            Event::Fault { kind, .. } if [HAND_OVER, LEADER_WORK].contains(kind) => {
+            Event::Fault { kind, .. }
+                if [HAND_OVER, WITNESS_HAND_OVER, LEADER_WORK].contains(kind) =>
+            {
                 *self.workload.entry((*kind).to_owned()).or_default() += 1;
             }
             Event::Fault { kind, .. } => *self.faults.entry((*kind).to_owned()).or_default() += 1,

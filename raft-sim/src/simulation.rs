@@ -284,6 +284,9 @@ impl Settings {
         program: Arc<dyn Program>,
         prepare: Box<dyn FnOnce(AnyCluster) -> Arc<dyn AnyWorkload> + '_>,
     ) -> Result<Report, Failure> {
+        // A user's workload may expect a state at each node.
+        let draws_witness = program.is_built_in() && self.bounds.draws_settings;
+        let plan = &if draws_witness { plan.clone().with_drawn_witness() } else { plan.clone() };
         let is_watching = is_watching(self.watched_by)?;
         let mut checkers = checkers::all_with(budgets(&plan.setups), OPERATION_MAX);
         checkers.retain(|checker| is_watching(checker.name()));
@@ -324,6 +327,9 @@ impl Settings {
         if run.cluster.program().is_built_in() && hides_disconnections(plan.seed, &self.bounds) {
             run.cluster.count("runs without reports of disconnections");
             run.cluster.network().hide_disconnections();
+        }
+        if plan.setups.iter().any(|setup| setup.options.witness) {
+            run.cluster.count("runs with a witness");
         }
         if self.bounds.faults.bit_rot {
             run.cluster.begin_rot();
@@ -515,10 +521,7 @@ impl Run {
         let cluster = &self.cluster;
         let state = |id| cluster.inspect(id, |machine| workload.state(machine)).flatten();
         let own = state(leader)?;
-        let members = status.configuration.members();
-        let mut others = members
-            .iter()
-            .map(|member| member.id)
+        let mut others = (cluster.full_nodes(status.configuration.members()).into_iter())
             .filter(|id| cluster.status(*id).is_some_and(|other| other.applied == status.applied));
         let other = others.find(|id| state(*id).is_some_and(|state| state != own))?;
         let applied = status.applied;

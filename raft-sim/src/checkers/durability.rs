@@ -13,6 +13,7 @@ use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Role, Term};
 use raft_rsm::transport::Packet;
 
 use super::stored::Found;
+use super::witness_log::WitnessLog;
 use super::{Checker, View};
 use crate::event::Event;
 
@@ -26,6 +27,7 @@ pub struct Durability {
     /// For each snapshot sent so far: the receiving node, and the snapshot's last entry. A node stores a
     /// received snapshot before it replaces its log, so such a snapshot may be ahead of the log.
     sent: BTreeSet<(NodeId, EntryId)>,
+    witness_log: WitnessLog,
 }
 
 impl Durability {
@@ -64,6 +66,7 @@ impl Checker for Durability {
     }
 
     fn observe(&mut self, _: Duration, before: &View, event: &Event) -> Result<(), String> {
+        self.witness_log.observe(before, event)?;
         match event {
             Event::Started { node, hard_state, .. } => {
                 self.nodes.insert(*node, (hard_state.term, LogIndex::ZERO));

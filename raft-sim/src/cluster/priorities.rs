@@ -8,7 +8,7 @@ use raft_rsm::raft_core::{Member, NodeId};
 
 use super::AnyCluster;
 use crate::event::{Event, HandOver};
-use crate::report::HAND_OVER;
+use crate::report::{HAND_OVER, WITNESS_HAND_OVER};
 
 /// The share of the runs with priorities.
 const SHARE: f64 = 0.25;
@@ -43,7 +43,7 @@ impl AnyCluster {
 
     /// Sets the priority of a node that is about to start.
     pub(super) fn draw_priority(&self, id: NodeId) {
-        if self.priorities().are_drawn && self.life(id).is_none() {
+        if self.priorities().are_drawn && self.life(id).is_none() && !self.is_witness(id) {
             let mut random = self.random_of(id, "priority");
             if self.lives(id) == 0 || random.chance(CHANGE_CHANCE) {
                 let priority = *random.choose(&[0, 0, 1, u32::MAX]);
@@ -59,7 +59,13 @@ impl AnyCluster {
         self.priorities().transfers += 1;
         let node = leader.id;
         let priority = self.nodes().get(&to).map_or(0, |target| target.setup.options.priority);
-        if !was_asked && priority > leader.priority {
+        if leader.is_witness() {
+            self.emit(Event::Fault {
+                kind: WITNESS_HAND_OVER,
+                what: format!("node {node} to node {to}"),
+            });
+            self.emit(Event::FaultEnded { kind: WITNESS_HAND_OVER });
+        } else if !was_asked && priority > leader.priority {
             self.emit(Event::Fault { kind: HAND_OVER, what: format!("node {node} to node {to}") });
             self.emit(Event::FaultEnded { kind: HAND_OVER });
         } else {

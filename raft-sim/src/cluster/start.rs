@@ -17,7 +17,7 @@ use super::attempt::Attempt;
 use super::founding::{FirstStart, list_of};
 use super::minimal_storage::Factory;
 use super::own_storage::is_own;
-use super::{AnyCluster, AnyReplica, NodeSetup, Program};
+use super::{AnyCluster, AnyReplica, NodeSetup, Program, witness};
 use crate::disk::Disk;
 use crate::executor::{ProcessId, WORLD};
 use crate::expected_errors::{is_cluster_unknown, is_disk_full, is_wait_for_room};
@@ -145,7 +145,9 @@ impl Start {
 
     async fn create(&self, cluster: &AnyCluster) -> Result<(), StorageError> {
         let runtime = Arc::clone(&self.runtime);
-        let runtime: Arc<dyn Runtime> = match self.incarnation {
+        let of_witness =
+            || self.setup.options.witness.then(|| witness::incarnation(runtime.random()));
+        let runtime: Arc<dyn Runtime> = match self.incarnation.or_else(of_witness) {
             Some(incarnation) => Arc::new(Draws { runtime, incarnation }),
             None => runtime,
         };

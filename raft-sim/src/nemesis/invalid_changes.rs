@@ -113,7 +113,7 @@ impl Nemesis {
         // run version 1, so no program is too old while that version is in force.
         let version = replica.status().version.checked_sub(1).filter(|version| *version > 0)?;
         let mut others = self.cluster.running();
-        others.retain(|id| !configuration.is_voter(*id));
+        others.retain(|id| !configuration.is_voter(*id) && !self.cluster.is_witness(*id));
         let id = *others.get(random.index(others.len()))?;
         let what = format!("node {id} offers only version {version}");
         self.emit(Event::Fault { kind: OLD_PROGRAM, what: what.clone() });

@@ -69,10 +69,10 @@ impl Nemesis {
         // on a second disk would be a loss of the majority.
         let others_are_intact = || self.operator().wiped.is_empty() && !cluster.has_damaged_disk();
         let now = self.when(until, || status().filter(|_| others_are_intact())).await?;
-        // The only voter of a cluster is not rolled back, because that would be a loss of the majority's
-        // data.
+        // The only full voter of a cluster is not rolled back, because that would be a loss of the only state.
+        let voter_sets = [now.configuration.voters(), now.configuration.outgoing()];
         if now.incarnation != before.incarnation
-            || votes_alone(&now.configuration, node)
+            || voter_sets.into_iter().any(|voters| cluster.full_nodes(voters) == [node])
             || self.verifies_start(node)
         {
             return Some(());

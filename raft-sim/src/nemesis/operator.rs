@@ -235,7 +235,8 @@ impl Nemesis {
         let others = configuration.voters().iter().filter(|voter| voter.id != id);
         let others: Vec<_> = others.filter_map(|voter| self.cluster.status(voter.id)).collect();
         let has_copy = |lost: EntryId| {
-            others.iter().any(|it| order(it.last) >= order(lost) && it.durable >= lost.index)
+            let mut full = others.iter().filter(|it| !it.is_witness());
+            full.any(|it| order(it.last) >= order(lost) && it.durable >= lost.index)
         };
         !others.iter().filter_map(|it| it.lost).all(has_copy)
     }

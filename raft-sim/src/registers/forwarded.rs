@@ -71,11 +71,11 @@ pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Wri
     true
 }
 
-/// Returns the members that have the leader's configuration.
+/// Returns the full members that have the leader's configuration.
 fn current_members(cluster: &Cluster<Registers>) -> Vec<NodeId> {
     let configuration = |id| Some(cluster.status(id)?.configuration);
     let Some(current) = cluster.leader().and_then(configuration) else { return Vec::new() };
-    let members = current.members().into_iter().map(|member| member.id);
+    let members = cluster.any.full_nodes(current.members()).into_iter();
     members.filter(|id| configuration(*id).as_ref() == Some(&current)).collect()
 }
 

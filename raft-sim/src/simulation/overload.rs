@@ -171,8 +171,7 @@ impl Replicas for Cluster<Tally> {
     }
 
     fn propose_at_any(&self, command: u64) -> BoxFuture<'_, Result<u64, ProposeError>> {
-        let members =
-            |leader: Status| leader.configuration.members().iter().map(|it| it.id).collect();
+        let members = |leader: Status| self.any.full_nodes(leader.configuration.members());
         let ids = self.leader_status().map_or_else(|| self.ids(), members);
         let id = *Random::new(command).choose(&ids);
         Box::pin(async move { self.forward(id, &Deduplication::None, command).await })

@@ -47,8 +47,8 @@ impl Readers<'_> {
     async fn run(&self) {
         let leader = self.cluster.leader().and_then(|id| self.cluster.status(id));
         let Some((leader, query)) = leader.zip(self.query.as_ref()) else { return };
-        let members = leader.configuration.members();
-        join_all(members.iter().map(|member| self.run_at(member.id, query))).await;
+        let members = self.cluster.full_nodes(leader.configuration.members());
+        join_all(members.into_iter().map(|id| self.run_at(id, query))).await;
     }
 
     async fn run_at(&self, id: NodeId, query: &[u8]) {

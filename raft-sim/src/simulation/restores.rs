@@ -132,6 +132,10 @@ impl Restores {
                     ("backup", Backup::of(&cluster, node))
                 };
                 let (kind, what) = match made {
+                    Ok(Ok(_)) if cluster.is_witness(node) => {
+                        let problem = format!("the witness, node {node}, is backed up");
+                        return recorder.violate(cluster.now(), "durability", problem);
+                    }
                     Ok(Ok(backup)) => {
                         let what = format!("node {node}, up to {}", backup.last);
                         backups
@@ -276,6 +280,7 @@ impl Restores {
         plan.faults.sort_by_key(|planned| planned.at);
         for setup in &mut plan.setups {
             setup.is_spare = setup.options.core.id != node;
+            setup.options.witness &= setup.is_spare;
             // The backup may have any version of the state machine in force, so every node must support the
             // newest version.
             setup.options.version_max = u32::MAX;

@@ -199,19 +199,22 @@ impl Story {
 
     async fn change_and_return(&mut self, mut faults: Vec<Planned>) -> Result<(), String> {
         let configuration = self.until("no leader", || self.nemesis.committed()).await?;
-        let members = Vec::from_iter(configuration.members().iter().map(|it| it.id));
-        let voters = Vec::from_iter(configuration.voters().iter().map(|it| it.id));
+        let members = self.cluster.full_nodes(configuration.members());
+        let voters = self.cluster.full_nodes(configuration.voters());
+        let voter_count = configuration.voters().len();
         self.voters_compare(&voters).await?;
         let one = *self.rollout.random.choose(&members);
         let kind = match (voters.len(), self.rollout.kind) {
-            // No other voter confirms the checksums of a single voter, and two cannot outvote each other.
+            // No other voter confirms the checksums of a single voter, and only a majority of states outvotes.
             (1, _) => return Ok(()),
-            (2, Kind::Outvoted) => Kind::ReplayOfAll,
+            (full, Kind::Outvoted) if 2 * (full - 1) <= voter_count => Kind::ReplayOfAll,
             (_, kind) => kind,
         };
         faults.retain_mut(|planned| fit_to_promise(&mut planned.fault, kind));
         let changed = match kind {
-            Kind::Unfinished => return self.take_back_unfinished(&voters, &members, &faults).await,
+            Kind::Unfinished => {
+                return self.take_back_unfinished(&voters, voter_count, &members, &faults).await;
+            }
             Kind::Accepted => return self.accept_change(&voters, &members, &faults).await,
             Kind::Outvoted => self.outvote(one, &members).await?,
             Kind::ReplayOfOne => self.change_after_command(&[one]).await,

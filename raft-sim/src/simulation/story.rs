@@ -111,6 +111,12 @@ pub(super) async fn story(
         nemesis.shut_down_others(checkers::LEADER_WITHIN).await;
         catch_up(&cluster).await;
     }
+    if let Some(witness) = plan.setups.iter().find(|setup| setup.options.witness) {
+        // The limit of the log also holds for a witness. But that node asks only once in an election timeout whether
+        // the full voters have caught up, and then needs a second stub for the entries since the first.
+        cluster.sleep(3 * witness.options.core.election_timeout).await;
+        catch_up(&cluster).await;
+    }
 }
 
 async fn work_beside_departure(session: &mut dyn AnySession) {

@@ -279,10 +279,10 @@ impl Subscribers {
         self.records().counts.clone()
     }
 
-    /// Returns the members according to the leader, or all nodes if there is no leader.
+    /// Returns the full members according to the leader, or all nodes if there is no leader.
     fn members(&self) -> Vec<NodeId> {
         match self.cluster.leader().and_then(|id| self.cluster.status(id)) {
-            Some(leader) => leader.configuration.members().iter().map(|member| member.id).collect(),
+            Some(leader) => self.cluster.full_nodes(leader.configuration.members()),
             None => self.cluster.ids(),
         }
     }

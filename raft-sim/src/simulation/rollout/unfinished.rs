@@ -17,10 +17,12 @@ use crate::simulation::story::catch_up;
 pub(super) const VALUE_EXPIRES: Duration = Duration::from_secs(26 * 60 * 60);
 
 impl Story {
-    /// Gives all voters but at least one a wrong program, and then takes it back.
+    /// Gives all full `voters` but at least one a wrong program, and then takes it back. `voter_count` includes a
+    /// witness.
     pub(super) async fn take_back_unfinished(
         &mut self,
         voters: &[NodeId],
+        voter_count: usize,
         members: &[NodeId],
         faults: &[Planned],
     ) -> Result<(), String> {
@@ -32,7 +34,7 @@ impl Story {
             self.restart_some(&old).await;
         }
         self.propose(Command::Affected).await;
-        self.minority_is_listed(voters, &changed).await?;
+        self.minority_is_listed(voters, voter_count, &changed).await?;
 
         let end = self.cluster.now() + FAULTS_LAST;
         let supervised = self.supervise(members, end);
@@ -144,12 +146,15 @@ impl Story {
     async fn minority_is_listed(
         &self,
         voters: &[NodeId],
+        voter_count: usize,
         changed: &[NodeId],
     ) -> Result<(), String> {
         let (new, old): (Vec<NodeId>, _) = voters.iter().partition(|id| changed.contains(id));
-        if new.len() == old.len() {
-            self.cluster.sleep(REACTS_WITHIN / 10).await;
-            return Ok(());
+        if 2 * new.len().max(old.len()) <= voter_count {
+            let differs =
+                |id: &NodeId| self.cluster.status(*id).is_some_and(|it| it.diverged.is_some());
+            let is_shown = || voters.iter().any(differs) || self.guard.have_states_mixed();
+            return self.until("no status shows the difference", || is_shown().then_some(())).await;
         }
         let has_wrong_majority = new.len() > old.len();
         let (majority, minority) = if has_wrong_majority { (new, old) } else { (old, new) };
