@@ -4,6 +4,7 @@
 
 mod openssl;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -16,6 +17,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
 
 use crate::process::{Cluster, PROGRAM, run, start_cluster};
+use crate::witness::{self, WITNESS};
 
 type Https = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
@@ -372,4 +374,22 @@ fn openssl_commands_of_the_manual_work() {
     Ran::of(Command::new("sh").args(["-ec", &script]).current_dir(certs.path(""))).ok();
     let cluster = start_cluster(1, &["--tls", &certs.path("node1")]);
     certs.run(&cluster, "alice", &["put", "k", "v"]).ok();
+}
+
+#[test]
+fn witness_asks_the_full_nodes_with_its_certificate() {
+    let certs = Certs::new();
+    let tls = ["--tls", &certs.path("node{id}")];
+    let mut cluster = Cluster::new(PROGRAM, 3, &[&tls[..], &witness::OPTIONS].concat());
+    (1..=2).for_each(|id| cluster.restart_with(id, &["--init"]));
+    cluster.restart_with(WITNESS, &["--init", "--witness"]);
+    let value = "x".repeat(30_000);
+    // A witness stores its second stub only after the full nodes have confirmed the first.
+    let mut stubs = BTreeSet::new();
+    wait_until("two stubs", || {
+        certs.run(&cluster, "write", &["put", "k", &value]).ok();
+        let statuses = certs.run(&cluster, "read", &["status", "--json"]).json();
+        stubs.extend(statuses[WITNESS - 1]["snapshot"]["index"].as_u64());
+        stubs.len() >= 2
+    });
 }

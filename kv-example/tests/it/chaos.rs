@@ -1,4 +1,4 @@
-//! Tests of clients while the leader is killed or paused again and again. The history of the
+//! Tests of clients while nodes are killed or paused again and again. The history of the
 //! clients must be linearizable, and a write in a session or with an idempotency key must take
 //! effect exactly once.
 //!
@@ -19,7 +19,8 @@ use raft_sim::checkers::linearizability::{Verdict, check};
 use raft_sim::history::{Ended, History, OperationId};
 use raft_sim::model::register::{Reply, Request, VersionedStore};
 
-use crate::process::{Cluster, start_cluster};
+use crate::process::{Cluster, PROGRAM};
+use crate::witness::WITNESS;
 
 /// The number of clients that read and write a few keys. Their history is checked.
 const READERS_AND_WRITERS: u32 = 14;
@@ -42,7 +43,20 @@ fn seconds() -> Duration {
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn chaos_over_the_binary_protocol() {
-    let chaos = Chaos::start(&[]);
+    over_the_binary_protocol(&Chaos::start(Victims::Leader, &[]));
+}
+
+#[test]
+fn kills_of_each_full_node() {
+    over_the_binary_protocol(&Chaos::start(Victims::Each { witness: None }, &[]));
+}
+
+#[test]
+fn kills_of_each_node_with_a_witness() {
+    over_the_binary_protocol(&Chaos::start(Victims::Each { witness: Some(WITNESS) }, &[]));
+}
+
+fn over_the_binary_protocol(chaos: &Chaos) {
     let path = chaos.cluster().path("history.jsonl");
     let (report, once) = chaos.run(|chaos| {
         std::thread::scope(|scope| {
@@ -59,7 +73,7 @@ fn chaos_over_the_binary_protocol() {
 #[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn chaos_over_http() {
-    let chaos = Chaos::start(&["--http", "127.0.0.1:0"]);
+    let chaos = Chaos::start(Victims::Leader, &["--http", "127.0.0.1:0"]);
     let told = Mutex::new(Told::new());
     let once = chaos.run(|chaos| {
         std::thread::scope(|scope| {
@@ -76,8 +90,23 @@ fn chaos_over_http() {
     chaos.judge("HTTP", &told.into_inner().unwrap(), &once);
 }
 
+#[derive(Copy, Clone, PartialEq)]
+enum Victims {
+    /// The leader is killed and paused in turn.
+    Leader,
+    /// One node after the other is killed.
+    Each { witness: Option<usize> },
+}
+
+impl Victims {
+    fn role_flags(self, id: usize) -> &'static [&'static str] {
+        if self == (Victims::Each { witness: Some(id) }) { &["--witness"] } else { &[] }
+    }
+}
+
 /// The cluster, and counts of the faults so far.
 struct Chaos {
+    victims: Victims,
     cluster: Mutex<Cluster>,
     begin: Instant,
     /// Whether the clients have ended.
@@ -87,11 +116,14 @@ struct Chaos {
 }
 
 impl Chaos {
-    fn start(options: &[&str]) -> Chaos {
-        let cluster = start_cluster(3, options);
+    fn start(victims: Victims, options: &[&str]) -> Chaos {
+        let mut cluster = Cluster::new(PROGRAM, 3, options);
+        for id in 1..=3 {
+            cluster.restart_with(id, &[&["--init"], victims.role_flags(id)].concat());
+        }
         cluster.leader();
         let (over, kills, stops) = Default::default();
-        Chaos { cluster: Mutex::new(cluster), begin: Instant::now(), over, kills, stops }
+        Chaos { victims, cluster: Mutex::new(cluster), begin: Instant::now(), over, kills, stops }
     }
 
     fn cluster(&self) -> MutexGuard<'_, Cluster> {
@@ -109,7 +141,7 @@ impl Chaos {
         self.goes_on() || (count as u64) * u64::from(ONCE) < seconds().as_secs() * WRITES_PER_SECOND
     }
 
-    /// Runs `clients`, and kills and pauses the leader in turn until they end.
+    /// Runs `clients`, and disturbs the victims until they end.
     fn run<T>(&self, clients: impl FnOnce(&Chaos) -> T) -> T {
         std::thread::scope(|scope| {
             scope.spawn(|| self.disturb());
@@ -119,16 +151,21 @@ impl Chaos {
         })
     }
 
-    /// Kills and pauses the leader in turn. All nodes run again when this function returns.
+    /// All nodes run again when this function returns.
     fn disturb(&self) {
         const AWAY: Duration = Duration::from_millis(700);
         const QUIET: Duration = Duration::from_millis(1_000);
         while !self.over.load(Ordering::SeqCst) || self.kills.load(Ordering::SeqCst) == 0 {
             let leader = self.cluster().leader();
-            if self.kills.load(Ordering::SeqCst) <= self.stops.load(Ordering::SeqCst) {
-                self.cluster().kill(leader);
+            let kills = self.kills.load(Ordering::SeqCst);
+            let victim = match self.victims {
+                Victims::Leader => (kills <= self.stops.load(Ordering::SeqCst)).then_some(leader),
+                Victims::Each { .. } => Some(usize::try_from(kills % 3).unwrap() + 1),
+            };
+            if let Some(victim) = victim {
+                self.cluster().kill(victim);
                 std::thread::sleep(AWAY);
-                self.cluster().restart(leader);
+                self.cluster().restart_with(victim, self.victims.role_flags(victim));
                 self.kills.fetch_add(1, Ordering::SeqCst);
             } else {
                 self.cluster().node(leader).signal("STOP");
@@ -156,12 +193,13 @@ impl Chaos {
         let kills = self.kills.load(Ordering::SeqCst);
         let stops = self.stops.load(Ordering::SeqCst);
         println!(
-            "{protocol}: {seconds:?}, {kills} kills and {stops} stops of the leader: {answered} requests done, {} of \
-             them exactly once; {} conflicts, {} maybe, {} failed",
+            "{protocol}: {seconds:?}, {kills} kills and {stops} stops: {answered} requests done, {} of them \
+             exactly once; {} conflicts, {} maybe, {} failed; longest gap in writes {:?}",
             once.len(),
             conflicts(told),
             outcomes.maybe,
-            outcomes.failed
+            outcomes.failed,
+            longest_gap(told)
         );
         assert!(kills > 0 && outcomes.answered > 0, "{kills} kills, {outcomes:?}");
     }
@@ -174,6 +212,15 @@ fn conflicts(told: &Told) -> usize {
     answers
         .filter(|(_, reply)| matches!(reply, Reply::VersionMismatch { .. } | Reply::NoKey))
         .count()
+}
+
+/// Returns the longest time between two acknowledged writes.
+fn longest_gap(told: &Told) -> Duration {
+    let answers = told.operations().iter().filter_map(|operation| operation.answer());
+    let writes = answers.filter(|(_, reply)| matches!(reply, Reply::Written { .. }));
+    let mut times = Vec::from_iter(writes.map(|(end, _)| end.time));
+    times.sort_unstable();
+    times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
 /// Returns the final version of each key in the store.

@@ -11,6 +11,7 @@ use test_support::{Ran, eventually, wait_until};
 use crate::bad_input::files;
 use crate::damage::damage;
 use crate::process::{Cluster, PROGRAM, start_cluster};
+use crate::witness::{self, WITNESS};
 
 /// Runs a command that needs a tool or a right. Reports a skip if the command fails.
 fn works(command: &mut Command) -> bool {
@@ -144,6 +145,25 @@ fn voter_that_is_down_does_not_replace_a_full_one() {
     wait_until_refused(&cluster);
     cluster.restart(leader);
     assert_eq!(cluster.run(&["get", "key"]).ok().text(), "value\n");
+}
+
+#[test]
+fn full_witness_has_room_again_after_the_dead_node_is_removed() {
+    let mut cluster = Cluster::new(PROGRAM, 3, &witness::OPTIONS);
+    (1..=2).for_each(|id| cluster.restart_with(id, &["--init"]));
+    cluster.options.push("--witness".to_owned());
+    cluster.restart_with(WITNESS, &["--init"]);
+    let Some(_disk) = SmallDisk::of(&mut cluster, WITNESS) else { return };
+    cluster.wait_until_applied();
+    cluster.kill(2);
+    let value = "x".repeat(100_000);
+    let put = |key: u32, timeout| {
+        cluster.run(&["put", &key.to_string(), &value, "--timeout", timeout]).stderr
+    };
+    // These values would fill the disk several times.
+    (0..300).find(|key| put(*key, "1").contains("the disk is full")).expect("the disk is full");
+    cluster.run(&["remove", "--id", "2"]).ok();
+    (300..400).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
 }
 
 #[test]

@@ -30,3 +30,4 @@ mod stored;
 mod strangers;
 mod swarm;
 mod system_calls;
+mod witness;

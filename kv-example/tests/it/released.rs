@@ -5,6 +5,7 @@ use test_support::{Ran, client_command, released, wait_until};
 
 use crate::load::Load;
 use crate::process::{Cluster, PROGRAM};
+use crate::witness::{WITNESS, wait_for_snapshots};
 
 /// The nodes take many snapshots, so that each program also reads the snapshots of the other.
 const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
@@ -160,4 +161,29 @@ fn upgrade_with_several_releases_shows_no_divergence() {
         }
     }
     upgrade.end();
+}
+
+/// The full nodes of these releases take the witness for an ordinary voter.
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_of_only_the_witness_loses_no_write() {
+    for release in ["0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5"] {
+        let old = program_of(release);
+        let mut cluster = Cluster::new(&old, 3, &OPTIONS);
+        (1..=2).for_each(|id| cluster.restart_with(id, &["--init"]));
+        PROGRAM.clone_into(&mut cluster.program);
+        cluster.restart_with(WITNESS, &["--init", "--witness"]);
+        let load = Load::start(&cluster.members, 8);
+        wait_for_snapshots(&cluster, WITNESS, 2);
+        cluster.kill(2);
+        wait_for_snapshots(&cluster, 1, 3);
+        cluster.lose(1);
+        cluster.program = old;
+        cluster.restart(2);
+        load.goes_on();
+        load.end();
+        // The release cannot take the witness's data for an empty state.
+        cluster.kill(WITNESS);
+        assert_ne!(Ran::of(&mut cluster.node_command(WITNESS, &[])).code, Some(0), "{release}");
+    }
 }

@@ -31,6 +31,7 @@ struct Supervisor {
     client: Client<Counter>,
     /// The options of all nodes.
     options: &'static str,
+    witness: Option<usize>,
 }
 
 impl Supervisor {
@@ -39,9 +40,17 @@ impl Supervisor {
     }
 
     fn with_options(count: usize, options: &'static str) -> Supervisor {
+        Supervisor::with_roles(count, options, None)
+    }
+
+    fn with_witness() -> Supervisor {
+        Supervisor::with_roles(3, " --divergence-check-entries 16", Some(3))
+    }
+
+    fn with_roles(count: usize, options: &'static str, witness: Option<usize>) -> Supervisor {
         let site = ProcessCluster::with_directories(count);
         let client = connect_options(site.members.parse::<Cluster>().unwrap()).connect();
-        let mut supervisor = Supervisor { nodes: Vec::new(), site, client, options };
+        let mut supervisor = Supervisor { nodes: Vec::new(), site, client, options, witness };
         (1..=count).for_each(|id| supervisor.deploy(id, false, ""));
         supervisor.wait_until_safe();
         supervisor
@@ -55,8 +64,9 @@ impl Supervisor {
         }
         // Node 3 must not lead, because a stricter leader gives wrong responses until it is outvoted.
         let timeout_ms = if id == 3 { 3000 } else { 500 };
+        let role = if self.witness == Some(id) { " --witness" } else { "" };
         let mut command = self.site.node_command(id, &format!(
-            "--auto --heartbeat-ms 100 --election-timeout-ms {timeout_ms} --priority {}{}{options}",
+            "--auto --heartbeat-ms 100 --election-timeout-ms {timeout_ms} --priority {}{}{role}{options}",
             u8::from(id != 3),
             self.options,
         ));
@@ -112,7 +122,9 @@ impl Supervisor {
     }
 
     fn wait_for_total(&mut self, total: i64) {
-        for id in (1..).map(NodeId).take(self.nodes.len()) {
+        let witness = self.witness;
+        for id in (1..=self.nodes.len()).filter(|id| witness != Some(*id)) {
+            let id = NodeId(id as u64);
             self.supervise_until("the total on each node", |it| {
                 block_on(it.client.query_at(id, &Query::Total)) == Ok(total)
             });
@@ -170,13 +182,35 @@ fn outvoted_node_stays_out_until_the_previous_program() {
 }
 
 #[test]
+fn difference_beside_a_witness_fails_the_check_and_stops_no_node() {
+    let mut cluster = Supervisor::with_witness();
+    cluster.deploy(2, true, "");
+    cluster.wait_until_safe();
+    block_on(cluster.client.session().propose(&-1)).unwrap();
+    cluster.supervise_until("the finding", |it| {
+        block_on(it.client.session().propose(&1)).unwrap();
+        let (code, stderr) = it.check();
+        code == 1 && stderr.contains("have different responses")
+    });
+    assert!(cluster.nodes.iter().all(|node| node.errors.is_empty()));
+}
+
+#[test]
 fn printed_value_accepts_one_change_on_all_nodes() {
-    let mut cluster = Supervisor::new(2);
+    accepts_one_change(Supervisor::new(2));
+}
+
+#[test]
+fn printed_value_accepts_one_change_beside_a_witness() {
+    accepts_one_change(Supervisor::with_witness());
+}
+
+fn accepts_one_change(mut cluster: Supervisor) {
     assert_eq!(block_on(cluster.client.session().propose(&-1)), Ok(-1));
     cluster.roll_out_in_vain(&[2, 1]);
     let (_, rest) = cluster.nodes[0].errors[0].split_once("RAFT_ACCEPT_CHANGE=").unwrap();
     let option = format!(" --accept-change {}", rest.split(' ').next().unwrap());
-    (1..=2).for_each(|id| cluster.deploy(id, true, &option));
+    (1..=cluster.nodes.len()).for_each(|id| cluster.deploy(id, true, &option));
     cluster.wait_for_total(0);
     cluster.wait_until_safe();
     let verdict = cluster.site.raftctl("status --check").run();

@@ -494,6 +494,7 @@ fn wrong_options_for_hosts_get_advice() {
     let mut hosts = new_hosts(2);
     hosts.own("host --id 1 --auto").fails(2, "does not take --auto");
     hosts.own("host --id 1 --accept-change 1").fails(2, "does not take --accept-change");
+    hosts.own("host --id 1 --witness").fails(2, "does not take --witness");
     hosts.own("host --id 3").fails(2, "add it as 3=HOST:PORT");
     hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID").fails(2, "a random one");
     hosts.start_host(1, "--verify-start");

@@ -103,6 +103,27 @@ fn panic_in_a_query_leaves_the_database_usable() {
 }
 
 #[test]
+fn witness_has_no_database_and_passes_its_log_on() {
+    let mut site = stopped_site(3);
+    site.set_options(|options| {
+        options.snapshot_log_bytes = 10_000;
+        options.core.limits.kept_entries_max = 2;
+        options.witness = options.core.id == NodeId(3);
+    });
+    site.found(&[1, 2, 3]);
+    site.add(1..=100);
+    site.wait_for_stubs(&[1, 2, 3]);
+    site.stop(2);
+    site.add(101..=300);
+    site.wipe(1);
+    site.restart(3);
+    [2, 1].into_iter().for_each(|id| site.start(id));
+    site.add(301..=301);
+    [1, 2].into_iter().for_each(|id| site.wait_for_file(id, COUNT, "301"));
+    assert!(!site.path("3/state").exists());
+}
+
+#[test]
 fn other_programs_see_acknowledged_writes() {
     let mut site = new_cluster(1);
     site.add(1..=200);

@@ -8,3 +8,4 @@ pub(crate) mod pipes;
 mod plug_ins;
 mod streams;
 pub(crate) mod sum;
+mod witness;
