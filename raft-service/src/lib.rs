@@ -189,7 +189,7 @@ pub use self::report::status_json;
 pub use self::service::{Service, run};
 pub use self::streams::use_streams;
 
-/// Compiles the service in the README of the workspace.
+/// Compiles the program in the README of the workspace.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 struct ReadmeExamples;
