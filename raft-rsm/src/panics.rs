@@ -4,7 +4,7 @@
 //! A panic in a call that changes the replicated state stops the node, because the state may be half changed.
 //! All other calls get at most a shared reference to the state, so their panics fail only the request. If these
 //! panics stopped the node too, the client would send the same request to the next node and stop that node as
-//! well, until no majority is left. `docs/state-machine.md` lists the calls of both kinds.
+//! well, until no majority is left. The documentation of `StateMachine` lists the calls of both kinds.
 
 use std::any::Any;
 use std::io;

@@ -35,6 +35,30 @@ use crate::{Database, Principal, versions};
 /// | Save switches of threads | [`never_blocks`](StateMachine::never_blocks) |
 /// | Notice that the states of nodes differ | [`digest`](StateMachine::digest) |
 /// | Learn that a backup was restored or the cluster recovered | [`recovered`](StateMachine::recovered) |
+///
+/// # Limits of requests
+///
+/// A node refuses a command or a query that is nested more than 1,024 levels deep, or 256 within a
+/// [`SelfDescribing`](crate::SelfDescribing). Each struct, enum, option and collection is one level. The decoded
+/// form may be at most 32 MiB larger than the serialized one, and decoding may use 1 MiB of stack, which a debug
+/// build reaches earlier. A process decodes only one value over 1 MiB at a time. Snapshots and entries in the log
+/// have none of these limits. A client limits the nesting of a result in the same way, and its memory to 32 MiB
+/// plus 64 times its serialized size.
+///
+/// # If your code panics
+///
+/// | A panic in | Effect |
+/// |---|---|
+/// | `admission`, `authorization`, `since`, or the serde code of a new command | the command is refused |
+/// | `query`, `query_with_time`, `is_ready`, or the serde code of a query or an answer | the query fails |
+/// | the `Serialize` of a response | the command is applied, and its caller learns that there is no response |
+/// | a function that the node calls once at its start | the start fails, and a host retries after five seconds |
+/// | any other method of the machine or of its [`Database`] | the node stops |
+/// | the function for `Tls::roles` | the connection is refused |
+/// | the `Drop` of a command, a query or a result | the node may stop |
+///
+/// The node logs a failed request, and counts it in `Metrics::failed_requests`. If the machine has a database, a
+/// panic in a query stops the node, unless [`Database::marks_failures`] returns `true`.
 pub trait StateMachine: Send + 'static {
     /// A command that changes the state.
     ///
@@ -95,7 +119,8 @@ pub trait StateMachine: Send + 'static {
     /// Returns a [`Restorer`], which reads the leader's snapshot while that is still arriving. With the default
     /// `None`, a follower calls [`StateMachine::restore`] after the transfer, and so catches up later.
     ///
-    /// The node calls this method once at its start, after [`Database::open`].
+    /// The node calls this method once at its start, after [`Database::open`]. `raft-sim` uses the restorer on
+    /// every second node.
     fn restorer(&self) -> Option<Restorer<Self>>
     where
         Self: Sized,
@@ -120,11 +145,13 @@ pub trait StateMachine: Send + 'static {
     /// If no command arrives by then, the leader writes a tick entry, which holds only the time. While it
     /// waits for the deadline, the leader also writes a tick entry every 1 to 5 seconds. After a change of
     /// leader or the return of a follower, it writes up to ten per second. It writes fewer while its own
-    /// machine lags behind the log.
+    /// machine lags behind the log, which then delays the deadline on all nodes. If `advance` leaves an overdue
+    /// deadline in the state, the leader writes a tick entry every 100 ms.
     ///
     /// A deadline never passes early. Log time stands still while the cluster has no leader, so each such
     /// period delays the deadline. If all nodes restart, or the new leader was down or cut off, the time
-    /// since the last entry is not counted either.
+    /// since the last entry is not counted either. Sessions and idempotency keys get no regular tick entries, so
+    /// they can lose a whole idle period in this way.
     fn due(&self) -> Option<Duration> {
         None
     }
@@ -136,6 +163,8 @@ pub trait StateMachine: Send + 'static {
     /// `time` is this node's estimate of the current log time. The estimate is at least the [`Context::time`]
     /// of the last entry, and advances between entries. It differs between nodes and can go back. So use
     /// `time` only to show times, and let [`StateMachine::advance`] remove expired items.
+    ///
+    /// A machine that wraps another one should pass this call on. `raft-sim` does not call this method.
     fn query_with_time(&self, query: Self::Query, time: Duration) -> Self::Answer {
         let _ = time;
         self.query(query)
@@ -168,7 +197,8 @@ pub trait StateMachine: Send + 'static {
     /// without diverging. The node calls this method once, when it starts. By default, every
     /// command is admitted.
     ///
-    /// Keep the function short. It may share its thread with other connections and with the protocol loop.
+    /// Keep the function short. It may share its thread with other connections and with the protocol loop. It may
+    /// also run on several threads at once.
     fn admission(&self) -> Admission<Self::Command> {
         Arc::new(|_| Ok(()))
     }
@@ -478,6 +508,7 @@ pub struct Context {
     pub term: Term,
     /// The log time: how long the cluster has had a leader so far, measured by the clocks of the
     /// nodes. It never goes back. It does not depend on wall clocks: for dates, see [`Context::date`].
+    /// After a leader has failed, it runs on for at most one heartbeat interval.
     pub time: Duration,
 }
 
@@ -500,6 +531,8 @@ impl Context {
     ///
     /// The date can go back, because each new leader takes it from its own clock. A wrong clock therefore
     /// affects the date only while its node leads. For deadlines, use [`Context::time`], which never goes back.
+    /// The date stays within 50 ms of the leader's clock. But a leader that still replays its log after a restart
+    /// may give a command the date of an earlier entry.
     ///
     /// The result is `None` until version 2 of the library is in force ([`crate::Status::library_version`]).
     /// So it is `None` in a new cluster until all members have started, and during an upgrade from release
