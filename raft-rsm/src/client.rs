@@ -161,6 +161,9 @@ pub struct Answered<T> {
 ///   again without harm.
 /// - *Maybe*: it is not known whether the operation has an effect, now or later. If it is sent
 ///   again, it may take effect twice.
+///
+/// The wrapped errors are never `NotLeader`, `Busy` or `Stopped`, because the client tries again instead, and
+/// returns `Unavailable` by its deadline. [`Client::snapshot`] returns `Unavailable` without another attempt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
@@ -422,7 +425,8 @@ impl<M: StateMachine> Client<M> {
     /// `true`. With this method, clients learn of changes without polling.
     ///
     /// The node waits for at most `wait`, or [`crate::Options::request_timeout`] if that is
-    /// shorter. After this time, the node answers from its current state.
+    /// shorter. After this time, the node answers from its current state. If you drop the future, the query
+    /// still counts toward the node's limits for up to two seconds.
     ///
     /// # Errors
     /// There was no answer within `wait` plus [`ClientOptions::deadline`], or the client cannot read the
