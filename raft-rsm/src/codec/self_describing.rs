@@ -56,11 +56,26 @@ const SOME: &[u8] = b"\xdaSOME";
 /// [`checked_snapshot_of`](crate::checked_snapshot_of) or [`snapshot_of`](crate::snapshot_of) keeps that order.
 ///
 /// The exception is `imbl::HashSet`, which serializes like a list, and so keeps its random order. Use
-/// `imbl::OrdSet` in commands and responses.
+/// `imbl::OrdSet` in commands and responses. Otherwise healthy nodes count as diverged, or a retry is refused as
+/// another command.
 ///
 /// Wrapping a type changes its bytes, so read the [guide](crate::guide::types) before you wrap a type in a
 /// deployed service. The wrapper stores names, so a renamed field loses its stored values unless it keeps its
-/// old name with `#[serde(rename = "OLD")]`.
+/// old name with `#[serde(rename = "OLD")]`. An `alias` is not enough, because old nodes would skip the new name.
+/// A new field needs `default` and [`Since`](crate::Since), and a name that no flattened map beside it has had
+/// as a key. serde's own rules still hold: an untagged enum is read as the first variant that fits, and a field
+/// that is left out needs `default` unless it is an `Option`.
+///
+/// serde_json's feature `arbitrary_precision` changes how a `Value` stores its numbers, so a build without it
+/// may stop as diverged. Any dependency can turn it on: check with `cargo tree -e features -i serde_json`.
+///
+/// # Mistakes that the library misses
+///
+/// The process that serializes a value refuses only what is certainly wrong, because a type may normalize its
+/// value when it is read. So `Serialize` and `Deserialize` can disagree unnoticed if the bytes happen to decode.
+/// Examples are `skip_serializing` on one field with `skip_deserializing` on another, `skip_serializing_if` in a
+/// tuple, and a `serialize_with` without its `deserialize_with`. The stored response of a repeated command, and a
+/// row of [`encode_row`](crate::encode_row), are not checked.
 #[derive(Copy, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 #[doc(alias = "CBOR", alias = "JSON")]

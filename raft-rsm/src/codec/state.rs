@@ -115,7 +115,8 @@ fn warn_of_unchecked_snapshot(state_type: &str) {
 /// # Errors
 /// The image cannot be read, or does not contain exactly one `T`. A node that knows which type has written the
 /// image also refuses a `T` that would misread it, for example after two fields were swapped. After any error,
-/// `state` is unchanged.
+/// `state` is unchanged. Types are compared only on the thread on which the node calls the machine. A field that
+/// was added or removed within a collection, an option or an enum is noticed only if a value does not decode.
 pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) -> io::Result<()> {
     let mut decoded = Err(ContentError::Decoding(postcard::Error::DeserializeUnexpectedEnd));
     let change = read_section(Traceable::of::<T>(), image, &mut |image| {
