@@ -1,5 +1,5 @@
 //! A `Storage` and its `StorageFactory`, with the conformance tests that check them. The guide
-//! `docs/own-storage.md` explains the code.
+//! `docs/own-storage.md` has the rules.
 //!
 //! The storage appends each write to the file `log` as one record, and keeps a copy of the entries
 //! in memory. It uses the disk only through `FileSystem`, so that its tests can cut the power.
