@@ -1,5 +1,5 @@
 //! A network of your own: `TransportFactory`, `Transport` and `Connector`, with their conformance tests.
-//! `docs/own-transport.md` explains the code.
+//! `docs/own-transport.md` has the rules.
 //!
 //! ```text
 //! cargo run  -p raft-rsm --example own_transport     # three replicas on it
