@@ -1,4 +1,4 @@
-//! Runs the longer recipes of `docs/recipes.md`. `raft-sqlite` tests the SQL of that page.
+//! Runs the longer recipes of `docs/recipes.md`. `raft-sqlite` tests the SQL that the page links.
 
 mod compression;
 mod feed;
@@ -21,20 +21,17 @@ fn code_of(heading: &str, language: &str) -> String {
     blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
 
-/// The other tests include these copies. With the variable `BLESS`, this test writes them.
+/// The tests of the recipe include this copy. With the variable `BLESS`, this test writes it.
 #[test]
 fn tested_code_is_a_copy_of_the_guides_code() {
-    let folder = Path::new(ROOT).join("tests/it/recipes");
-    for heading in ["Follow every change", "Compress snapshots"] {
-        let copy = folder.join(heading.to_lowercase().replace(' ', "-"));
-        let code = code_of(heading, "rust,ignore");
-        if read(&copy) != code {
-            assert!(
-                std::env::var_os("BLESS").is_some(),
-                "the tested code of {heading:?} differs from docs/recipes.md; edit only that page, \
-                 and run `BLESS=1 cargo test -p raft-service --test it guides`"
-            );
-            fs::write(&copy, code).unwrap();
-        }
+    let copy = Path::new(ROOT).join("tests/it/recipes/compress-snapshots");
+    let code = code_of("Compress snapshots", "rust,ignore");
+    if read(&copy) != code {
+        assert!(
+            std::env::var_os("BLESS").is_some(),
+            "the tested code of \"Compress snapshots\" differs from docs/recipes.md; edit only that page, \
+             and run `BLESS=1 cargo test -p raft-service --test it guides`"
+        );
+        fs::write(&copy, code).unwrap();
     }
 }

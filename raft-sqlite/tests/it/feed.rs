@@ -1,4 +1,4 @@
-//! Runs the SQL of the recipe "Follow every change" in `docs/recipes.md` as a migration.
+//! Runs `examples/feed.sql`, the SQL of the recipe "Follow every change", as a migration.
 
 use raft_rsm::{Context, block_on};
 use raft_sqlite::rusqlite::Connection;
@@ -22,10 +22,7 @@ impl SqlMachine for Items {
         if version == 1 {
             return Self::MIGRATIONS[0].to_owned();
         }
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/recipes.md");
-        let page = std::fs::read_to_string(page).unwrap();
-        let sql = page.split("```").find_map(|block| block.strip_prefix("sql")).unwrap();
-        sql.replace("100000", "6")
+        include_str!("../../examples/feed.sql").replace("100000", "6")
     }
 
     fn apply(transaction: &Connection, _: &Context, sql: String) -> Result<String, SqlError> {

@@ -14,7 +14,7 @@ use test_support::{seeds, wait_until};
 const KEPT_MAX: u64 = 8;
 const BATCH_MAX: usize = 2;
 
-include!("follow-every-change");
+include!("../../../examples/recipes/feed.rs");
 
 const FAULTS_END: Duration = Duration::from_secs(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);

@@ -1,8 +1,13 @@
+// A store with a feed of its latest changes, and a consumer: see "Follow every change" in `docs/recipes.md`.
+// It needs `imbl` with the feature `serde`, and your constants `KEPT_MAX: u64` and `BATCH_MAX: usize`, such as
+// 100,000 and 100. Both count changes. `tests/it/recipes/feed.rs` includes this file.
+
 use std::io::{self, Read};
 use std::time::Duration;
 
+use futures::StreamExt;
 use imbl::OrdMap;
-use raft_rsm::{Context, LogIndex, SnapshotView, StateMachine, Term};
+use raft_rsm::{Client, Context, LogIndex, SnapshotView, StateMachine, SubscriptionError, Term};
 use serde::{Deserialize, Serialize};
 
 /// A key and its new value. `None` deletes the key.
@@ -105,8 +110,6 @@ impl StateMachine for Store {
         raft_rsm::restore_into(self, image)
     }
 }
-use futures::StreamExt;
-use raft_rsm::{Client, SubscriptionError};
 
 #[derive(Default)]
 struct Consumer {
