@@ -78,7 +78,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The transport keeps refusing connections or dropping packets ({{ $labels.event }}).
-          manual: docs/metrics.md#transportcounters
+          manual: docs/metrics.md#transport-events
 
   - name: raft-nodes
     rules:
@@ -219,7 +219,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster will soon refuse new sessions. Use one session per client process, or raise the limit.
-          manual: docs/metrics.md#metrics-of-sessions-and-names
+          manual: docs/metrics.md#sessions-and-idempotency-keys
 
       - alert: RaftUpgradeIncomplete
         expr: raft_version_known > raft_version
@@ -236,14 +236,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The node keeps refusing requests or messages ({{ $labels.reason }}).
-          manual: docs/metrics.md#raft_rsmrefused
+          manual: docs/metrics.md#refused-work
 
       - alert: RaftRefusesFaultyMessages
         expr: increase(raft_refused_total{reason!~"requests|packets.*|misaddressed|appends_dropped|acknowledged_unsent"}[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: The node has refused a message or a snapshot ({{ $labels.reason }}).
-          manual: docs/metrics.md#raft_rsmrefused
+          manual: docs/metrics.md#refused-work
 
   - name: raft-hosts
     rules:

@@ -128,11 +128,10 @@ fn metrics_page_names_all_metrics() {
     let text = metrics.text();
     let served = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let page = include_str!("../../../../docs/metrics.md");
-    // In the tables of `docs/metrics.md`, the name of a metric is in the first or second cell of a
-    // row. Labels may follow the name.
-    let cells = page.lines().flat_map(|line| line.split(" | ").take(2));
-    let names = cells.filter_map(|cell| {
-        let name = cell.trim_start_matches("| ").strip_prefix('`')?.strip_suffix('`')?;
+    // In the tables of `docs/metrics.md`, the first cell of a row has the names of one or more metrics.
+    // Labels may follow a name.
+    let cells = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    let names = cells.flat_map(|(names, _)| names.split("`, `")).filter_map(|name| {
         let name = name.split('{').next()?;
         let is_word = name.chars().all(|c| c.is_ascii_lowercase() || c == '_');
         (is_word && (name.starts_with("raft_") || name.starts_with("kv_"))).then_some(name)
