@@ -67,19 +67,23 @@ pub(crate) fn fields(options: &impl Debug) -> BTreeMap<String, String> {
     pairs.map(|(name, value)| (name.to_owned(), value.trim_end_matches(',').to_owned())).collect()
 }
 
-/// Returns the first two cells of each row of the table below the heading `name`.
-pub(crate) fn rows(page: &str, name: &str) -> BTreeMap<String, String> {
+/// Returns the options in the table below the heading `name`, each with its default. A row may have several
+/// options, whose defaults are separated by semicolons.
+fn rows(page: &str, name: &str) -> BTreeMap<String, String> {
     let heading = format!("\n## `{name}`\n");
     let (_, section) = page.split_once(&heading).unwrap_or_else(|| panic!("no heading for {name}"));
     let section = section.split("\n## ").next().unwrap_or_default();
-    let rows = section.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
-    let rows: Vec<_> = rows.map(|(option, rest)| (option, rest.split(" |").next())).collect();
-    let count = rows.len();
-    let rows: BTreeMap<String, String> = rows
-        .into_iter()
-        .map(|(option, default)| (option.to_owned(), default.unwrap_or_default().to_owned()))
-        .collect();
-    assert_eq!(rows.len(), count, "the table of {name} lists an option twice");
+    let cells = section.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    let mut rows = BTreeMap::new();
+    for (options, rest) in cells {
+        let options = Vec::from_iter(options.split("`, `"));
+        let defaults = Vec::from_iter(rest.split(" |").next().unwrap_or_default().split("; "));
+        assert_eq!(options.len(), defaults.len(), "the defaults of {options:?}");
+        for (option, default) in options.into_iter().zip(defaults) {
+            let earlier = rows.insert(option.to_owned(), default.to_owned());
+            assert_eq!(earlier, None, "the table of {name} lists {option} twice");
+        }
+    }
     rows
 }
 
@@ -148,4 +152,5 @@ fn configuration_check_finds_wrong_rows() {
     {
         assert!(check(&page.replace(row, wrong)).is_err(), "{wrong:?}");
     }
+    assert!(check(&page.replace("| 10 ms; 160 ms |", "| 160 ms; 10 ms |")).is_err());
 }
