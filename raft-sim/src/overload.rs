@@ -1,6 +1,12 @@
 //! Offers a slow state machine more requests than it can complete. Demands progress during this overload, and
 //! recovery after it. Clusters and hosts share this story, and each adds its own faults.
 //!
+//! First, bursts and stalls join those faults. When they have ended, the answered requests must use 80 % of the
+//! capacity, no command may end in doubt, and neither commands nor queries may starve. The load then falls to half the
+//! capacity, and each request must be answered within a second. The trace has the prefix `overload:`.
+//!
+//! The simulated transport hides its connections, so the preference for light callers is tested only with sessions.
+//!
 //! - `load.rs`: the state machine and its callers.
 //! - `mixed.rs`: a fast machine with some costly work, which may precede the overload.
 //! - `waiting_work.rs`: the check that no call fails while the waiting work fits into its time.

@@ -2,6 +2,11 @@
 //!
 //! A changed machine breaks the assumptions of most checkers, and the simulator cannot change a user's machine. So a
 //! *rollout* is a separate run with the machine [`Edited`]. It takes its settings and faults from the seed's plan.
+//! It appears in the trace with the prefix `rollout:`, but not in the timeline.
+//!
+//! An outvoted node must not answer a query, lead, take a snapshot or send a checksum, after any restart. Nor may a
+//! node whose replay differs answer, store its state or send a checksum. The previous program must bring each node
+//! back, unless that node had stored its wrong state before it was outvoted.
 //!
 //! - `checker.rs`: what a node with a wrong state must not do.
 //! - `unfinished.rs`: wrong majorities and accepted changes.

@@ -1,4 +1,8 @@
 //! Rollouts in which the changed program runs on several nodes at once, while the old nodes restart too.
+//!
+//! If a voter keeps the previous program, the majority must list the minority without a further command. The previous
+//! program must then bring all nodes back, or a majority if a node has stored a wrong state. If the operator has
+//! accepted the change, no upgraded node may stop.
 
 use std::time::Duration;
 
