@@ -20,10 +20,11 @@ use std::sync::LazyLock;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::ErrorKind;
-use clap::{Arg, ArgMatches, Command, Parser, value_parser};
+use clap::{Arg, ArgMatches, Command, Parser, Subcommand, value_parser};
 use clap_complete::Shell;
 
 use self::sources::{Environment, Setting};
+use crate::OperatorCommand;
 use crate::failure::Failure;
 use crate::output::print;
 use crate::stdio::{finish, tell, usage};
@@ -46,7 +47,8 @@ pub fn parse<A: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<A, E
 
 /// Does the same as [`parse`], without the conversion to a type.
 pub(crate) fn matches(command: Command, args: Vec<OsString>) -> Result<ArgMatches, ExitCode> {
-    let mut command = sources::describe(command);
+    let known = Vec::from_iter(command.get_subcommands().map(|it| it.get_name().to_owned()));
+    let mut command = sources::describe(correct_examples(command, &known));
     let completes = command.has_subcommands() && command.find_subcommand(COMPLETIONS).is_none();
     if completes {
         let completions = completions(&command);
@@ -69,6 +71,33 @@ pub(crate) fn matches(command: Command, args: Vec<OsString>) -> Result<ArgMatche
     let mut script = Vec::new();
     clap_complete::generate(*shell, &mut command, program(), &mut script);
     Err(print(&script).map_or_else(Failure::report, |()| ExitCode::SUCCESS))
+}
+
+/// Lets the examples in the help name another program wherever they run a subcommand of the library that is
+/// not among the `known` ones of this program. For example, the help of `add` starts a node, which `raftctl`
+/// cannot do.
+fn correct_examples(command: Command, known: &[String]) -> Command {
+    let command = command.mut_subcommands(|inner| correct_examples(inner, known));
+    let help = command.get_after_help().map(|help| help.ansi().to_string()).unwrap_or_default();
+    let own = format!("{} ", program());
+    let mut parts = help.split(own.as_str());
+    let mut corrected = parts.next().unwrap_or_default().to_owned();
+    let mut note = "";
+    for rest in parts {
+        let name = rest.split([' ', '\n', '`']).next().unwrap_or_default();
+        let is_example = corrected.ends_with("  ") || corrected.ends_with(['`', '(']);
+        let is_missing = is_example && !known.iter().any(|it| it == name);
+        if is_missing && name == "node" {
+            corrected.push_str("myservice ");
+            note = "\n\nmyservice stands for a service's own program that can start a node.";
+        } else if is_missing && OperatorCommand::has_subcommand(name) {
+            corrected.push_str("raftctl ");
+        } else {
+            corrected.push_str(&own);
+        }
+        corrected.push_str(rest);
+    }
+    if corrected == help { command } else { command.after_help(corrected + note) }
 }
 
 /// Refuses `-` as the value of an argument that takes a directory. A user who writes `-` means stdin or

@@ -13,6 +13,7 @@ mod damage;
 mod demo;
 mod disks;
 mod habits;
+mod help;
 mod http;
 mod load;
 mod lost_answers;

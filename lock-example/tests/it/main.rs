@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod commands;
+mod help;
 mod json;
 mod process;
 mod scenarios;

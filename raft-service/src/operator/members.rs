@@ -88,7 +88,7 @@ pub(super) struct TransferArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Nodes also take snapshots by themselves as their logs grow (--snapshot-log-bytes of `node`).
+Nodes also take snapshots by themselves as their logs grow (see their option --snapshot-log-bytes).
 
 Exit code 0 means that the node of --id has a durable snapshot. Without --id, it means this of every reachable member, and \
 of at least one. A warning names each member that was left out. The exit code is 1 if a node has no new entries for a \

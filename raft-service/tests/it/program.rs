@@ -264,10 +264,21 @@ fn mistakes_are_refused_with_a_remedy() {
 }
 
 #[test]
+fn help_shows_only_subcommands_that_exist() {
+    test_support::check_help_of_program(env!("CARGO_BIN_EXE_raftctl"));
+    let site = ProcessCluster::with_directories(0);
+    for main in ["processes::service_main", "hosts::host_main"] {
+        let run = |line: &str| site.own_program(main, line).run().ok().text().to_owned();
+        test_support::check_help_pages(&std::env::current_exe().unwrap(), &run);
+    }
+}
+
+#[test]
 fn raftctl_names_itself_in_help_and_completions() {
     let site = ProcessCluster::with_directories(0);
     let output = |line| site.raftctl(line).run().text().to_owned();
     assert!(output("restore --help").contains("raftctl restore --from"));
+    assert_contains(&output("restore --help"), &["myservice node --id", "myservice stands for"]);
     for shell in ["completions bash", "completions zsh", "completion fish"] {
         assert_contains(&output(shell), &["raftctl", "accept-loss"]);
     }

@@ -48,7 +48,7 @@ pub(crate) struct RestoreArgs {
     /// Restore all groups in --from, and the ids of the destroyed groups
     #[arg(long, conflicts_with = "groups")]
     all: bool,
-    /// The place to which `group backup` or `backup` has written
+    /// The place to which `group backup` has written, or the backup of a single node
     #[arg(long, value_name = "DIR|URL")]
     from: PathBuf,
     /// The name of the state machine [default: the one that the backup names]
