@@ -26,7 +26,7 @@ use crate::{StateMachine, versions};
 /// ```
 ///
 /// If `M` cannot read the command, or panics, the object has an `error` instead of a `command`. An entry of the
-/// library itself has an `event`. `docs/backups.md` lists all fields.
+/// library itself has an `event`. `docs/backup-reference.md` lists all fields.
 #[must_use]
 pub fn entry_json<M: StateMachine>(entry: &Entry) -> Option<String> {
     describe(entry, M::version(), |version, bytes| {
