@@ -377,6 +377,6 @@ fn report_copy(node: NodeId, own: Incarnation, body: &[u8]) {
         && incarnation == own
     {
         let listed_at = check_any_address(&address).map_or("unknown", |()| &address);
-        tracing::warn!(%node, listed_at, "a copy of this node's data directory was started, and has refused to run");
+        tracing::warn!(%node, listed_at, "a copy of this node's data directory was started, and has refused to run; to create a test cluster, restore a backup instead");
     }
 }

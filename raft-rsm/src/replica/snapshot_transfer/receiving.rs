@@ -313,7 +313,7 @@ impl Receiving {
             self.chunks.too_long.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
                 from = %chunk.from, bytes = chunk.image_bytes, image_bytes_max,
-                "refused a snapshot that is longer than snapshot_bytes_max"
+                "refused a snapshot that is longer than snapshot_bytes_max; raise this option, and restart the node"
             );
         }
     }

@@ -221,7 +221,7 @@ impl Accepted {
                     )));
                 }
                 if endpoint.context.may_warn("another incarnation takes the place") {
-                    tracing::warn!(%me, peer = %node, %before, now = %incarnation, "two nodes have the same id");
+                    tracing::warn!(%me, peer = %node, %before, now = %incarnation, "two nodes have the same id; if both still run, stop the one whose incarnation is not among the members");
                 }
             }
             None if listed.is_none() => {

@@ -126,7 +126,7 @@ async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hel
     context.counters.failed_handshakes.add(1);
     if endpoint.context.may_warn("no handshake") {
         let me = endpoint.identity.node;
-        tracing::warn!(%me, ?from, error, "closed a connection without a valid handshake");
+        tracing::warn!(%me, ?from, error, "closed a connection without a valid handshake; if a health check or a browser has connected, point it at the HTTP port");
     }
     None
 }
