@@ -83,7 +83,7 @@ where
 ///
 /// So call this function only if `T` cannot implement `Deserialize`, or the node has no memory for another copy
 /// of the state. The first call in a process logs a warning. When you replace the call,
-/// [check the stored snapshot](crate::guide::types#the-way-out) before you restart any node.
+/// [check the stored snapshot](crate::guide::types#a-refused-snapshot) before you restart any node.
 #[must_use]
 pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn SnapshotView> {
     warn_of_unchecked_snapshot(type_name::<T>());
