@@ -70,6 +70,8 @@ pub enum InputError {
 /// Empty inputs give no split. If all inputs are empty, the result is a single empty split, so that
 /// the job has a task, and a warning is logged.
 ///
+/// The splits have no checksums, so a task notices only that its file is missing or has become shorter.
+///
 /// # Errors
 /// [`InputError`], which names the input.
 pub fn splits(
