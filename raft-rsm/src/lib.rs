@@ -182,19 +182,20 @@ mod sync;
 pub mod testing;
 pub mod transport;
 mod trouble;
+mod user_types;
 mod versions;
 mod witness;
 
 // The names that most programs need. Only these have their documentation at the root.
 pub use client::{Client, Session};
-pub use codec::self_describing::SelfDescribing;
-pub use codec::state::{checked_snapshot_of, restore_into, snapshot_of};
 pub use identity::Cluster;
 pub use raft_core::NodeId;
 pub use replica::raft::Raft;
 pub use start::connect::ConnectOptions;
 pub use start::serve::ServeOptions;
 pub use state_machine::{Context, SnapshotView, StateMachine};
+pub use user_types::self_describing::SelfDescribing;
+pub use user_types::state::{checked_snapshot_of, restore_into, snapshot_of};
 
 // The next three modules contain no code. They only group names for the user.
 
@@ -319,8 +320,6 @@ pub use transport::Transport;
 #[doc(hidden)]
 pub use addresses::host_in;
 #[doc(hidden)]
-pub use codec::budget::{Budget, Exceeded};
-#[doc(hidden)]
 pub use codec::refusal::{Advice, Symptom};
 #[doc(hidden)]
 pub use database::PlainFiles;
@@ -330,5 +329,7 @@ pub use quoted::Quoted;
 pub use replica::read_scope::ReadScope;
 #[doc(hidden)]
 pub use trouble::Trouble;
+#[doc(hidden)]
+pub use user_types::budget::{Budget, Exceeded};
 #[doc(hidden)]
 pub use versions::Rules;

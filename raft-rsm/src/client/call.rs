@@ -13,12 +13,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{ClientError, OTHER_SERVICE};
-use crate::codec::check::check_request;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::codec::refusal::{CANNOT_READ, IS_BUSY, NotAdmitted, NotSent};
 use crate::error::{ProposeError, SnapshotError};
 use crate::transport::request::call_any_release;
 use crate::transport::{CallError, Connector};
+use crate::user_types::check::check_request;
 use crate::versions::FIRST;
 use crate::{Quoted, StateMachine};
 

@@ -20,11 +20,11 @@ use super::queue::{Queue, Ticket, Verdict, margin};
 use super::router::{AfterMaybe, Plan, Router};
 use super::throttle::Class;
 use super::{Client, ClientError};
-use crate::codec::check::check_request;
 use crate::codec::protocol::{Kind, SessionCommand};
 use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest};
 use crate::runtime::within;
 use crate::sync::lock;
+use crate::user_types::check::check_request;
 use crate::{ClusterId, StateMachine};
 
 /// A session, which applies each command exactly once. If the outcome cannot be known, the error is

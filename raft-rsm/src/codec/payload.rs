@@ -37,10 +37,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::sharing::UnusedBytes;
-use crate::codec::budget::{Budget, Exceeded};
-use crate::codec::encode::Append;
-use crate::codec::remedy;
 use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits, nanos};
+use crate::user_types::budget::{Budget, Exceeded};
+use crate::user_types::encode::Append;
+use crate::user_types::remedy;
 use crate::versions;
 
 /// The length in bytes of the first two fields of a payload: its kind and its time.
@@ -84,7 +84,7 @@ pub(crate) struct Draft {
     command_at: usize,
     /// The version of the state machine that must be in force before the entry is created.
     needs: u32,
-    /// The [fingerprint](super::fingerprint) of a named command, until it is written into `bytes`. `None`
+    /// The [fingerprint](crate::user_types::fingerprint) of a named command, until it is written into `bytes`. `None`
     /// after that, or if the command has no fingerprint.
     fingerprint: Option<u32>,
 }
@@ -472,14 +472,12 @@ pub(crate) fn decode_limited<C: DeserializeOwned>(
     body: &[u8],
     budget: &Budget,
 ) -> Result<C, PayloadError> {
-    let mut postcard = postcard::Deserializer::from_bytes(body);
-    let value = versions::read_in(version, || C::deserialize(budget.limit(&mut postcard)));
+    let taken = budget.decode(version, body);
     if let Some(exceeded) = budget.exceeded() {
         return Err(PayloadError::Exceeded(exceeded));
     }
     let explain = |error| PayloadError::of_decoding(&error, budget, std::any::type_name::<C>());
-    let value = value.map_err(explain)?;
-    whole(postcard.finalize().map(|rest| (value, rest)))
+    whole(Ok(taken.map_err(explain)?))
 }
 
 /// Decodes a command, query or response that was encoded in `version`. The value must use all bytes of `body`.

@@ -35,8 +35,6 @@ pub(crate) use self::forward::{CALLER_REPEATS, Forwarded, Origin};
 use self::service::{HAS_SERVICE, add_service};
 pub(crate) use self::service::{for_service, is_for_machine, split_service, without_service};
 use crate::Access;
-use crate::codec::budget::Budget;
-use crate::codec::encode::Encode;
 use crate::codec::payload::{decode_body, decode_limited};
 use crate::consistency::Consistency;
 use crate::deduplication::SessionRequest;
@@ -44,6 +42,8 @@ use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, TransferError, Uncertain,
 };
 use crate::subscription::Position;
+use crate::user_types::budget::Budget;
+use crate::user_types::encode::Encode;
 use crate::versions::{self, FIRST};
 
 const VERSION: u8 = 1;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::codec::budget::Budget;
-use crate::codec::fingerprint::fingerprint;
 use crate::codec::payload::{PayloadError, decode_body, decode_limited};
+use crate::user_types::budget::Budget;
+use crate::user_types::fingerprint::fingerprint;
 
 /// A type that nests in several ways, and has items that are much larger in memory than in postcard.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::groups::record::{KnownVoter, Tombstone};
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
-use crate::codec::budget::Budget;
 use crate::codec::refusal::IS_SINGLE_NODE;
+use crate::user_types::budget::Budget;
 
 /// The first byte of each message. It tells a host's messages apart from a single node's, which begin with
 /// the protocol version.

@@ -17,11 +17,11 @@ use crate::codec::protocol::{
     split_service,
 };
 use crate::codec::refusal::NO_GROUP;
-use crate::codec::remedy::{RECEIVED, WRAP};
 use crate::replica::backups::BackupContext;
 use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::{Reply, Service};
+use crate::user_types::remedy::{RECEIVED, WRAP};
 use crate::{Access, Principal};
 
 /// The maximum number of `Change` and `Upload` requests that may be in progress or waiting. The host refuses

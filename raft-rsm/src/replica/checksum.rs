@@ -4,8 +4,8 @@ use crc32fast::Hasher;
 use raft_core::LogIndex;
 
 use crate::Context;
-use crate::codec::encode::Encode;
 use crate::deduplication::nanos;
+use crate::user_types::encode::Encode;
 
 /// The checksum is reset to zero at each log index that is a multiple of this number. After a reset, a
 /// replica that has restored a snapshot without a checksum can take part in the comparison again. A reset

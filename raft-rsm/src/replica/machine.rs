@@ -16,16 +16,16 @@ use raft_core::LogIndex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::budget::Budget;
-use crate::codec::check::{Unfit, check};
-use crate::codec::encode::Encode;
-use crate::codec::fingerprint::fingerprint;
 use crate::codec::payload::{
     Deduplicated, Draft, PayloadError, SHORT_BYTES, decode_body, decode_limited,
 };
 use crate::codec::protocol::{ProtocolError, RequestVersions};
-use crate::codec::shape::CommandShapes;
 use crate::panics::catch;
+use crate::user_types::budget::Budget;
+use crate::user_types::check::{Unfit, check};
+use crate::user_types::encode::Encode;
+use crate::user_types::fingerprint::fingerprint;
+use crate::user_types::shape::CommandShapes;
 use crate::versions::{self, FIRST};
 use crate::{Admission, Authorization, Context, Principal, Restorer, SnapshotView, StateMachine};
 

@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft_core::{LogIndex, Restored};
 
-use crate::codec::shape::CommandShapes;
 use crate::storage::baseline::{Accepted, Baseline, Recorded};
+use crate::user_types::shape::CommandShapes;
 
 /// The environment variable for [`crate::Options::accept_change`].
 const VARIABLE: &str = "RAFT_ACCEPT_CHANGE";

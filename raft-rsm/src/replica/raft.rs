@@ -17,7 +17,6 @@ use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role};
 pub(crate) use self::erased::AnyRaft;
 pub use self::forwarding::Forwarding;
 pub(crate) use self::start::Starting;
-use crate::codec::check::check_request;
 use crate::codec::payload::{Deduplicated, Draft, PayloadError};
 use crate::consistency::Consistency;
 use crate::deduplication::{SessionId, SessionRequest, check_name};
@@ -41,6 +40,7 @@ use crate::replica::responder::{Proposer, Responder};
 use crate::status::{FollowerStatus, Refused, Remembered, Status};
 use crate::sync::{Watcher, lock};
 use crate::transport::Connector;
+use crate::user_types::check::check_request;
 use crate::{Runtime, StateMachine, Storage, Transport, versions};
 
 /// A handle to one replica of a state machine. Clones of the handle share the replica.

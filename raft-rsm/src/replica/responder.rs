@@ -4,12 +4,12 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, NodeId};
 
-use crate::codec::encode::Encode;
 use crate::codec::protocol::{self, Failure};
 use crate::deduplication::SessionId;
 use crate::error::{MembershipError, ProposeError, QueryError, SnapshotError, TransferError};
 use crate::replica::machine::Value;
 use crate::transport::Reply;
+use crate::user_types::encode::Encode;
 use crate::versions;
 
 pub(crate) type QueryCaller = Responder<Value, QueryError>;

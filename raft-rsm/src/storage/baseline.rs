@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::data_dir::{IDENTITY, read_identity};
 use super::fs::{FileSystem, create_anew, read_file};
 use super::{StorageError, service_name};
-use crate::codec::shape::{CommandShapes, StateShapes};
 use crate::sync::lock;
+use crate::user_types::shape::{CommandShapes, StateShapes};
 use crate::with_causes;
 
 /// All releases ignore hidden files.

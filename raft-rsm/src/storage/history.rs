@@ -11,11 +11,11 @@ use raft_core::{Entry, LogIndex};
 
 use super::Inspection;
 use super::export::{Original, STEP_BYTES};
-use crate::codec::budget::Budget;
 use crate::codec::image::ImageHeader;
 use crate::codec::payload::{Content, Payload, decode_limited};
 use crate::deduplication::nanos;
 use crate::panics::catch;
+use crate::user_types::budget::Budget;
 use crate::{StateMachine, versions};
 
 /// Describes an entry from [`Inspection::entries`] as a JSON object on one line, as `inspect --entries` does.

@@ -27,11 +27,11 @@ use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
 use super::space::Purpose;
-use crate::codec::encode::Append;
 use crate::codec::entry_codec::{encode_entry, encoded_entry_len};
 use crate::identity::{GroupId, Identity};
 use crate::storage::log_state::StoredState;
 use crate::storage::{StorageError, salted_checksum};
+use crate::user_types::encode::Append;
 
 pub(super) const HEADER_BYTES: usize = 32;
 const MAGIC: [u8; 4] = *b"grp\x01";

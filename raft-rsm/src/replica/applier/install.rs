@@ -21,10 +21,10 @@ use raft_core::SnapshotMeta;
 use super::snapshot::unreadable;
 use super::{Applier, Report};
 use crate::codec::image::ImageHeader;
-use crate::codec::shape::StateShapes;
 use crate::error::StopReason;
 use crate::replica::sessions::Sessions;
 use crate::state_machine::Replace;
+use crate::user_types::shape::StateShapes;
 use crate::versions;
 
 /// The state of a snapshot, ready to replace the current state.

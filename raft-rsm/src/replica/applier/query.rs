@@ -15,13 +15,13 @@ use raft_core::LogIndex;
 
 use super::stopwatch::count_read;
 use super::{Answer, Applier, Query, QueryId, Queue, report_panic};
-use crate::codec::check::Unfit;
-use crate::codec::encode::Encode;
 use crate::panics::{Panic, describe};
 use crate::replica::machine::{Object, Reader, Value};
 use crate::replica::responder::Form;
 use crate::runtime::Job;
 use crate::subscription::{Position, digest};
+use crate::user_types::check::Unfit;
+use crate::user_types::encode::Encode;
 use crate::versions;
 
 /// The result of a poll. Its serialized form is that of [`crate::subscription::Polled`].

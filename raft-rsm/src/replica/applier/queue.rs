@@ -12,8 +12,6 @@ use futures::channel::oneshot;
 use raft_core::{Applies, Entries, EntryId, LogIndex, SnapshotMeta};
 
 use super::{Applier, Frozen, Installed, Staged};
-use crate::codec::shape::StateShapes;
-use crate::codec::state::UnfitState;
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
 use crate::replica::checksum::ChecksumPoint;
@@ -24,6 +22,8 @@ use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
 use crate::subscription::Position;
 use crate::sync::{OnDrop, lock};
+use crate::user_types::shape::StateShapes;
+use crate::user_types::state::UnfitState;
 use crate::versions::Rules;
 
 /// The most threads that answer queries through the [`crate::Reader`] of a database.

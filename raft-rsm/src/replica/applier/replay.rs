@@ -9,11 +9,11 @@ use std::io::{self, Read};
 use raft_core::{EntryId, LogIndex};
 
 use super::{Applier, Report};
-use crate::codec::shape::{self, StateShapes};
 use crate::error::StopReason;
 use crate::replica::checksum::{is_reset, next_reset};
 use crate::replica::program_check::{GO_BACK, ProgramCheck, UNREPEATABLE};
 use crate::storage::baseline::Recorded;
+use crate::user_types::shape::{self, StateShapes};
 use crate::versions;
 
 /// The node cannot tell this case from a wrong program.

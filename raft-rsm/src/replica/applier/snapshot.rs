@@ -9,13 +9,13 @@ use raft_core::{EntryId, LogIndex, SnapshotMeta};
 
 use super::{Applier, Report, report_panic};
 use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
-use crate::codec::shape;
-use crate::codec::state::UnfitState;
 use crate::error::{StopReason, with_causes};
 use crate::replica::bookmark::read_state;
 use crate::replica::sessions::FrozenSessions;
 use crate::runtime::Job;
 use crate::storage::{SnapshotReader, has_stub};
+use crate::user_types::shape;
+use crate::user_types::state::UnfitState;
 use crate::{SnapshotView, Storage, versions};
 
 /// The size of the buffer for reading and writing the image of a snapshot.

@@ -16,7 +16,6 @@ use raft_core::{Applies, Configuration, Entry, LogIndex, NodeId, SnapshotMeta};
 use self::checksum::ImageChecksum;
 use super::{Applier, Shared};
 use crate::codec::image::STUB_BYTES;
-use crate::codec::shape;
 use crate::panics::catch;
 use crate::replica::bookmark::read_state;
 use crate::replica::intake::Intake;
@@ -28,6 +27,7 @@ use crate::runtime::ThreadRuntime;
 use crate::storage::export::{Original, STEP_BYTES};
 use crate::storage::{Inspection, MemoryStorage, StorageError, TrialReport};
 use crate::sync::lock;
+use crate::user_types::shape;
 use crate::{Options, Quoted, StateMachine, versions, with_causes};
 
 const HAS_DATABASE: &str = "a trial restore needs a state in memory, but this state is in a database, so it \

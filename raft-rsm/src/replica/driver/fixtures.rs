@@ -11,12 +11,12 @@ use super::duties::{Duties, MachineVersions};
 use super::peer_message::PeerMessage;
 use super::state::{Action, State};
 use crate::codec::payload::{Deduplicated, Draft};
-use crate::codec::shape::CommandShapes;
 use crate::options::Options;
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::program_check::ProgramCheck;
 use crate::replica::responder::Responder;
 use crate::storage::baseline::Baseline;
+use crate::user_types::shape::CommandShapes;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

@@ -12,7 +12,6 @@ use raft_core::{Configuration, Incarnation, LogIndex, Node, NodeId, Restored};
 
 use super::database::{Loaded, StartingMachine};
 use super::{AnyRaft, Raft, first_status};
-use crate::codec::shape::CommandShapes;
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::backups::Backups;
@@ -29,6 +28,7 @@ use crate::runtime::Job;
 use crate::storage::StorageError;
 use crate::storage::baseline::BaselineFile;
 use crate::sync::Watcher;
+use crate::user_types::shape::CommandShapes;
 use crate::{Runtime, TlsStatus, versions, witness};
 
 const NO_BASELINE: &str = "accept_change needs a node with a data directory of its own";

@@ -8,9 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Raft;
-use crate::codec::budget::Budget;
-use crate::codec::check::check;
-use crate::codec::encode::Encode;
 use crate::codec::payload::decode_limited;
 use crate::consistency::Consistency;
 use crate::error::QueryError;
@@ -20,6 +17,9 @@ use crate::replica::machine::{DECODING, Value};
 use crate::replica::request::Request;
 use crate::runtime::ThreadRuntime;
 use crate::subscription::{POLL_WAIT, Polled, Position};
+use crate::user_types::budget::Budget;
+use crate::user_types::check::check;
+use crate::user_types::encode::Encode;
 use crate::{StateMachine, Subscription, SubscriptionError};
 
 impl<M: StateMachine> Raft<M> {

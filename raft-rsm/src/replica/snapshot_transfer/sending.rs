@@ -23,13 +23,13 @@ use raft_core::{EntryId, NodeId, SnapshotMeta};
 use self::stream::Stream;
 use self::window::{Lost, Window};
 use crate::codec::image::STUB_BYTES;
-use crate::codec::state::UnfitState;
 use crate::error::{StopReason, with_causes};
 use crate::replica::applier::Frozen;
 use crate::runtime::{Job, Unfinished, blocking, within};
 use crate::storage::{SharedStorage, SnapshotReader};
 use crate::sync::{Pace, Watch, Watcher, lock};
 use crate::transport::{Packet, SnapshotChunk, SnapshotStatus};
+use crate::user_types::state::UnfitState;
 use crate::{Runtime, Storage, Transport};
 
 /// The result of a snapshot transfer to a follower.

@@ -7,8 +7,8 @@
 
 use serde::ser::{self, Serialize, Serializer};
 
-use crate::codec::encode::SerdeError;
 use crate::quoted::disturbs_line;
+use crate::user_types::encode::SerdeError;
 
 /// The maximum nesting of keys within keys. Each level doubles the number of backslashes.
 const KEY_DEPTH_MAX: u8 = 4;

@@ -11,8 +11,6 @@ use raft_core::{
 
 use super::Duties;
 use super::succession::{self, Reason};
-use crate::codec::shape::StateShapes;
-use crate::codec::state::UnfitState;
 use crate::error::{MembershipError, StopReason};
 use crate::membership::MembershipChange;
 use crate::replica::checksum::ChecksumPoint;
@@ -24,6 +22,8 @@ use crate::replica::responder::{ChangeCaller, TransferCaller};
 use crate::replica::snapshot_transfer::sending::TransferResult;
 use crate::status::Status;
 use crate::transport::{Packet, SnapshotResponse};
+use crate::user_types::shape::StateShapes;
+use crate::user_types::state::UnfitState;
 
 /// Events from other nodes.
 impl Duties {

@@ -20,13 +20,13 @@ use raft_core::{EntryId, LogIndex, NodeId};
 use self::confirmations::{Confirmations, Outcome};
 use super::NEVER;
 use super::divergence::DivergenceCheck;
-use crate::codec::shape::{CommandShapes, StateShapes};
 use crate::replica::checksum::{ChecksumPoint, covers};
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::program_check::{Acceptance, GO_BACK, ProgramCheck, UNREPEATABLE};
 use crate::status::Status;
 use crate::storage::baseline::Baseline;
+use crate::user_types::shape::{CommandShapes, StateShapes};
 
 /// The time between two steps. The log is quiet if the node has applied no entry between them.
 const STEP_EACH: Duration = Duration::from_millis(200);

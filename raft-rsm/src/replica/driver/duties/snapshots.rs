@@ -30,7 +30,6 @@ use super::disk_space::DiskSpace;
 use super::followers::Followers;
 use super::snapshot_sending::SnapshotSending;
 use crate::codec::image::STUB_BYTES;
-use crate::codec::state::UnfitState;
 use crate::error::SnapshotError;
 use crate::replica::applier::Work;
 use crate::replica::driver::callers::Callers;
@@ -38,6 +37,7 @@ use crate::replica::driver::state::{Action, State};
 use crate::replica::driver::{StateLocation, Stored};
 use crate::replica::snapshot_transfer::sending::Answers;
 use crate::status::Status;
+use crate::user_types::state::UnfitState;
 
 /// The pause after a snapshot that did not fit on the disk.
 const FULL_PAUSE: Duration = Duration::from_secs(2);

@@ -13,11 +13,11 @@ use bytes::{Buf, Bytes};
 use raft_core::{LogIndex, SnapshotMeta};
 
 use crate::codec::image::ImageHeader;
-use crate::codec::shape::{self, StateShapes};
 use crate::panics::message_of;
 use crate::replica::applier::{Opened, Staged};
 use crate::replica::bookmark::{Bookmark, read_state};
 use crate::replica::machine::Machine;
+use crate::user_types::shape::{self, StateShapes};
 use crate::{Restorer, versions};
 
 /// The most chunks that wait for the thread. A slower restorer delays the transfer.

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::codec::state::UnfitState;
 use crate::replica::driver::state::State;
 use crate::status::SnapshotRefusal;
+use crate::user_types::state::UnfitState;
 
 /// The pause doubles with each refusal, between these limits. The node does not give up, because a command may
 /// remove the value that it cannot store.

@@ -59,7 +59,8 @@ fn refused_snapshot_is_tried_less_and_less_often() {
     let mut callers = Callers::default();
     let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
     let disk = DiskSpace::new(None);
-    let unfit = UnfitState { state_type: "State", problem: crate::codec::check::Unfit::NoThread };
+    let unfit =
+        UnfitState { state_type: "State", problem: crate::user_types::check::Unfit::NoThread };
     state.applied = state.node.last().index;
     state.log_bytes = 1 << 40;
     let mut attempts = Vec::new();

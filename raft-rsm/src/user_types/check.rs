@@ -31,7 +31,6 @@ pub(super) use self::survey::Survey;
 use self::survey::Variant;
 use super::budget::Budget;
 use super::encode::Encode;
-use super::payload::decode_limited;
 use super::remedy::{OWN_BYTES, UNLESS_IN_RESPONSE, WRAP};
 use crate::panics::catch;
 use crate::versions;
@@ -82,8 +81,11 @@ pub(crate) fn check<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Res
         value.append_to(&mut bytes).map_err(|error| Unfit::Failed(error.to_string()))?;
         let version = versions::written();
         let budget = Budget::for_answer(bytes.len()).with_probe(probe);
-        let copy = catch("`Deserialize`", || decode_limited::<T>(version, &bytes, &budget).ok());
-        Ok(RoundTrip::new(version, copy.ok().flatten(), budget))
+        let copy = match catch("`Deserialize`", || budget.decode::<T>(version, &bytes)) {
+            Ok(Ok((copy, []))) if budget.exceeded().is_none() => Some(copy),
+            Ok(_) | Err(_) => None,
+        };
+        Ok(RoundTrip::new(version, copy, budget))
     })
 }
 

@@ -23,13 +23,13 @@ const PANICS_MAX: usize = 16;
 
 /// The `Deserialize` of a type, for code that is not generic.
 #[derive(Copy, Clone)]
-pub(in crate::codec) struct Traceable(fn(Probe<'_>));
+pub(in crate::user_types) struct Traceable(fn(Probe<'_>));
 
 impl Traceable {
     /// Stands for a type without `Deserialize`.
-    pub(in crate::codec) const UNKNOWN: Traceable = Traceable(|_| ());
+    pub(in crate::user_types) const UNKNOWN: Traceable = Traceable(|_| ());
 
-    pub(in crate::codec) fn of<T: DeserializeOwned>() -> Traceable {
+    pub(in crate::user_types) fn of<T: DeserializeOwned>() -> Traceable {
         // A `Deserialize` may panic at made-up input, which must not end the process. The library cannot see
         // whether a panic hook does that, so the operator needs a switch.
         if cfg!(panic = "abort") || std::env::var_os("NO_RAFT_SHAPES").is_some() {

@@ -8,7 +8,7 @@ use serde::de::{
 };
 
 use super::{ALLOCATION_BYTES, Budget, Exceeded, Items, LARGE_BYTES};
-use crate::codec::self_describing;
+use crate::user_types::self_describing;
 
 /// How many items fit into the first allocation of a `Vec`, and into that of a `BTreeMap`.
 const SEQUENCE_ITEMS_MIN: u8 = 4;

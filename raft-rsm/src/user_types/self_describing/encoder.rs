@@ -8,8 +8,8 @@ use serde::Serialize;
 use serde::ser::{self, Serializer};
 
 use super::SOME;
-use crate::codec::encode::SerdeError;
-use crate::codec::fingerprint::is_hash_set;
+use crate::user_types::encode::SerdeError;
+use crate::user_types::fingerprint::is_hash_set;
 use crate::versions::ABSENT;
 
 type Done = Result<(), SerdeError>;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::codec::budget::Exceeded;
 use crate::codec::payload::{PayloadError, decode_limited};
+use crate::user_types::budget::Exceeded;
 use crate::versions::{from_bytes_in, to_bytes_in};
 
 fn bytes_of(value: &impl Serialize) -> Vec<u8> {

@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::ser::{self, Serializer};
 
 use super::{Unfit, verified};
-use crate::codec::encode::SerdeError;
-use crate::codec::self_describing;
+use crate::user_types::encode::SerdeError;
+use crate::user_types::self_describing;
 
 type Done = Result<(), SerdeError>;
 type Name = &'static str;

@@ -14,7 +14,7 @@ pub(super) const UNLESS_IN_RESPONSE: &str = "unless a response of a deployed ser
     because its nodes would stop as diverged; docs/types.md covers that case, and `raft_rsm::SelfDescribing`";
 
 /// For bytes that the program cannot decode although it has just written them.
-pub(super) const OWN_BYTES: &str = "`Serialize` and `Deserialize` may disagree, as on a field with \
+pub(crate) const OWN_BYTES: &str = "`Serialize` and `Deserialize` may disagree, as on a field with \
     `skip_serializing`, whose value `raft_rsm::SelfDescribing` would lose; docs/types.md shows safe corrections";
 
 /// For a request or a result from another process. This text does not advise changing the node's program,
@@ -24,7 +24,7 @@ pub(crate) const RECEIVED: &str = "if a type has changed, use a client with the 
     (docs/upgrades.md); otherwise see docs/types.md";
 
 /// For a log entry or an image.
-pub(super) const STORED: &str = "if this program has changed a type and has not led on any node, start the \
+pub(crate) const STORED: &str = "if this program has changed a type and has not led on any node, start the \
     previous program, and mark each added field with `raft_rsm::Since`; if a newer program has written the data, \
     start that program; see docs/upgrades.md";
 

@@ -27,7 +27,7 @@ fn list(keys: &[String]) -> Option<String> {
 }
 
 #[cold]
-pub(in crate::codec) fn note(key: &str) {
+pub(in crate::user_types) fn note(key: &str) {
     SKIPPED.with_borrow_mut(|keys| {
         let Some(keys) = keys.as_mut().filter(|keys| keys.len() <= KEYS_MAX) else { return };
         let key: String = key.chars().take(KEY_CHARS_MAX).collect();

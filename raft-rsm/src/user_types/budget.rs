@@ -12,13 +12,14 @@ mod limited;
 use std::cell::{Cell, RefCell};
 use std::sync::{Mutex, MutexGuard};
 
-use serde::de::{Deserializer, Error};
+use serde::de::{DeserializeOwned, Deserializer, Error};
 
 use self::limited::Limited;
 use super::check::Probe;
 use super::encode::SerdeError;
 use super::shape::skipped;
 use crate::sync::{OnDrop, lock};
+use crate::versions;
 
 const MIB: usize = 1024 * 1024;
 
@@ -130,6 +131,18 @@ impl Budget {
         Budget { stack_bytes_max: IMAGE_STACK_BYTES_MAX, ..Budget::unlimited() }
     }
 
+    /// Decodes a value that was encoded in `version`, and returns it with the remaining bytes. The value counts only
+    /// if the budget is not [exceeded](Budget::exceeded) afterwards.
+    pub(crate) fn decode<'b, T: DeserializeOwned>(
+        &self,
+        version: u32,
+        bytes: &'b [u8],
+    ) -> postcard::Result<(T, &'b [u8])> {
+        let mut postcard = postcard::Deserializer::from_bytes(bytes);
+        let value = versions::read_in(version, || T::deserialize(self.limit(&mut postcard)))?;
+        Ok((value, postcard.finalize()?))
+    }
+
     fn limits_size(&self) -> bool {
         self.bytes_max < usize::MAX
     }
@@ -209,7 +222,7 @@ impl Budget {
 
     /// Describes why a value of the type `whole` could not be decoded.
     #[cold]
-    pub(super) fn explain(&self, error: &postcard::Error, whole: &str) -> String {
+    pub(crate) fn explain(&self, error: &postcard::Error, whole: &str) -> String {
         if *error == postcard::Error::WontImplement {
             let place = self.place_type.get().unwrap_or(whole);
             // The user will wrap the named type. Wrapping an option would change the bytes of a stored `None`.

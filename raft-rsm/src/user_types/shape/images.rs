@@ -107,7 +107,7 @@ pub(crate) fn while_reading<T>(
 }
 
 /// Lets `write` write a section of the type `state`.
-pub(in crate::codec) fn write_section(
+pub(in crate::user_types) fn write_section(
     state: Traceable,
     image: &mut dyn Write,
     write: &dyn Fn(&mut dyn Write) -> io::Result<()>,
@@ -129,7 +129,7 @@ pub(in crate::codec) fn write_section(
 /// Lets `decode` read a section as the type `state`. `decode` returns whether the section held such a value.
 ///
 /// Fails if the type misreads the section. Otherwise returns a difference that may explain a failure of `decode`.
-pub(in crate::codec) fn read_section(
+pub(in crate::user_types) fn read_section(
     state: Traceable,
     image: &mut dyn Read,
     decode: &mut dyn FnMut(&mut dyn Read) -> io::Result<bool>,

@@ -14,8 +14,8 @@ use std::mem::discriminant;
 use serde::de::{self, DeserializeSeed, Deserializer, Visitor};
 
 use super::graph::Kind;
-use crate::codec::budget::stack_position;
-use crate::codec::self_describing;
+use crate::user_types::budget::stack_position;
+use crate::user_types::self_describing;
 use crate::versions;
 
 const DEPTH_MAX: usize = 64;

@@ -9,8 +9,8 @@ use serde::de::value::{BorrowedStrDeserializer, MapAccessDeserializer};
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use super::SOME;
-use crate::codec::encode::SerdeError;
-use crate::codec::shape::skipped;
+use crate::user_types::encode::SerdeError;
+use crate::user_types::shape::skipped;
 
 /// The first byte of a positive number with more than 64 bits.
 const BIG_NUMBER: u8 = 0xc2;

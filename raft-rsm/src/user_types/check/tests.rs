@@ -6,7 +6,7 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serializer};
 
 use super::*;
-use crate::codec::state::UnfitState;
+use crate::user_types::state::UnfitState;
 use crate::{SnapshotView, checked_snapshot_of, snapshot_of};
 
 trait Sample: Serialize + DeserializeOwned + Clone + Send + 'static {}

@@ -1,0 +1,21 @@
+//! Serializes the types of the user's state machine, and guards against those that would be read wrongly.
+//!
+//! | file | contents |
+//! |---|---|
+//! | [`encode`] | serializes a value of any type, and appends it to a buffer |
+//! | [`budget`] | limits the nesting and the memory of a decoded value |
+//! | [`check`] | finds the values that postcard would read as other values |
+//! | [`self_describing`] | the wrapper for types that postcard cannot carry |
+//! | [`fingerprint`] | a checksum of a command that ignores the order within its maps |
+//! | [`remedy`] | the advice in errors about the user's types |
+//! | [`shape`] | finds the edits of a type that would misread stored data |
+//! | [`state`] | the snapshot image of a state that implements `Serialize` and `Deserialize` |
+
+pub(crate) mod budget;
+pub(crate) mod check;
+pub(crate) mod encode;
+pub(crate) mod fingerprint;
+pub(crate) mod remedy;
+pub(crate) mod self_describing;
+pub(crate) mod shape;
+pub(crate) mod state;
