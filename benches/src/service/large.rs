@@ -17,7 +17,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{sleep, timeout};
 
 use self::accounts::Accounts;
+use super::load::Load;
 use super::process::{Servers, block_on, free_addresses, parse_seconds};
+use crate::statistics::{Ratio, median};
 
 /// This environment variable turns the program into a node, and names its map.
 const MAP_VARIABLE: &str = "LARGE_MAP";
@@ -44,6 +46,15 @@ enum Scenario {
         #[arg(long, value_delimiter = ',', value_parser = [PERSISTENT, COPIED], default_values = [PERSISTENT, COPIED])]
         maps: Vec<String>,
     },
+    /// The memory of a witness, and the rate of puts beside it and on three full nodes
+    Witness {
+        /// The number of keys
+        #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+        keys: u64,
+        /// How often each cluster gets the puts of 256 clients for five seconds
+        #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..))]
+        rounds: u16,
+    },
     /// The time until a restarted cluster answers, after commands that sleep for 1 ms
     Restart {
         /// For how long the clients send commands
@@ -67,6 +78,7 @@ pub fn large() -> Result<ExitCode> {
         Scenario::Snapshot { keys, maps } => {
             maps.iter().try_for_each(|map| block_on(snapshots(map, keys)))?;
         }
+        Scenario::Witness { keys, rounds } => block_on(witness(keys, rounds))?,
         Scenario::Restart { seconds } => {
             let stops = [("a clean stop", Signal::TERM), ("kill -9", Signal::KILL)];
             block_on(try_join_all(stops.map(|(name, signal)| restart(name, signal, seconds))))?;
@@ -76,11 +88,8 @@ pub fn large() -> Result<ExitCode> {
 }
 
 async fn snapshots(map: &str, keys: u64) -> Result<()> {
-    let mut nodes = Nodes::start(map, &ONLY_REQUESTED_SNAPSHOTS).await?;
-    for first in (0..keys).step_by(10_000) {
-        nodes.session.propose(&(first..keys.min(first + 10_000), Duration::ZERO)).await?;
-    }
-    let filled = nodes.settle().await?;
+    let mut nodes = Nodes::start(map, |_| &ONLY_REQUESTED_SNAPSHOTS).await?;
+    let filled = nodes.fill(keys).await?;
     let state_bytes = nodes.servers.resident_bytes(0)?;
     println!("{map}: {keys} keys, {} MiB in memory", state_bytes >> 20);
 
@@ -110,8 +119,45 @@ async fn snapshots(map: &str, keys: u64) -> Result<()> {
     nodes.measure("restart", &[follower], state_bytes, nodes.settle()).await
 }
 
+async fn witness(keys: u64, rounds: u16) -> Result<()> {
+    const WITNESS: usize = 2;
+    let full = Nodes::start(PERSISTENT, |_| &[]).await?;
+    let role = |node| if node == WITNESS { &["--witness"][..] } else { &[] };
+    let mixed = Nodes::start(PERSISTENT, role).await?;
+    let mut rates = [Vec::new(), Vec::new()];
+    for nodes in [&mixed, &full] {
+        nodes.fill(keys).await?;
+    }
+    for _ in 0..rounds {
+        for (nodes, rates) in [&mixed, &full].into_iter().zip(&mut rates) {
+            let put = |client: Client<Accounts>, number| async move {
+                let key = number * 1_000_003 % keys;
+                Ok(client.propose(&(key..key + 1, Duration::ZERO)).await?)
+            };
+            let clients = [nodes.client().clone()];
+            let tally = Load::timed(256, Duration::from_secs(5)).over(&clients, put).await;
+            rates.push(tally.without_failures()?.rate()?);
+            nodes.settle().await?;
+        }
+    }
+    let [state, witness] = [0, WITNESS].map(|node| mixed.servers.resident_bytes(node));
+    println!(
+        "{keys} keys: a full node has {} MiB, the witness {} MiB",
+        state? >> 20,
+        witness? >> 20
+    );
+    let [mixed, full] = &rates;
+    println!(
+        "{:.0} puts per second with a witness, {:.0} with three full nodes: ratio {}",
+        median(mixed),
+        median(full),
+        Ratio::paired(mixed, full)
+    );
+    Ok(())
+}
+
 async fn restart(name: &str, signal: Signal, load: Duration) -> Result<()> {
-    let mut nodes = Nodes::start(PERSISTENT, &[]).await?;
+    let mut nodes = Nodes::start(PERSISTENT, |_| &[]).await?;
     let began = Instant::now();
     let writes = std::iter::from_fn(|| {
         (began.elapsed() < load).then(|| nodes.write(0, Duration::from_millis(1)))
@@ -138,13 +184,13 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn start(map: &str, flags: &[&str]) -> Result<Nodes> {
+    async fn start(map: &str, flags: impl Fn(usize) -> &'static [&'static str]) -> Result<Nodes> {
         let addresses = free_addresses(3)?;
         let list = NODES.map(|node| format!("{}={}", id(node).0, addresses[node])).join(",");
         let mut servers = Servers::start(&std::env::current_exe()?, |command, node, data| {
             let _ = fs::create_dir(data); // The node reports a missing directory.
             command.env(MAP_VARIABLE, map).args(["node", "--auto", "--cluster", &list]);
-            command.args(["--id", &id(node).0.to_string(), "--data"]).arg(data).args(flags);
+            command.args(["--id", &id(node).0.to_string(), "--data"]).arg(data).args(flags(node));
         })?;
         let options = ConnectOptions::new(&list.parse::<Cluster>()?);
         let client = options.deadline(Duration::from_secs(120)).connect::<Accounts>();
@@ -163,6 +209,14 @@ impl Nodes {
 
     async fn write(&self, number: u64, sleep: Duration) -> Result<()> {
         Ok(self.session.propose(&(number..number + 1, sleep)).await?)
+    }
+
+    /// Writes all keys, and settles.
+    async fn fill(&self, keys: u64) -> Result<Status> {
+        for first in (0..keys).step_by(10_000) {
+            self.session.propose(&(first..keys.min(first + 10_000), Duration::ZERO)).await?;
+        }
+        self.settle().await
     }
 
     /// Waits until all nodes have applied the same entries, and returns the status of the first node.

@@ -151,7 +151,7 @@ impl Load {
         operation: impl Fn(C, u64) -> F + Clone + Send + Sync + 'static,
     ) -> Tally
     where
-        C: Connection,
+        C: Clone + Send + Sync + 'static,
         F: Future<Output = Result<()>> + Send,
     {
         let task = |client: usize| {

@@ -29,7 +29,7 @@ pub(super) enum Scenario {
     Election,
     /// The same, but the leader's connections close. Only this library takes part
     ElectionClosed,
-    /// Three processes sync to disk, and 256 clients put and get 10,000 keys. The scenarios below
+    /// Three processes sync to disk, and 256 clients put and get 200,000 keys. The scenarios below
     /// use such processes too
     Durable,
     /// One client waits for each put

@@ -24,6 +24,9 @@ use crate::statistics::{median, percentile};
 /// With large values, a scenario uses fewer keys, so that all values together have at most this size.
 const STATE_BYTES_MAX: u64 = 16 << 20;
 
+/// The keys of the scenario `durable`. Their snapshot is large enough to cost a share of the throughput.
+const DURABLE_KEYS: u64 = 200_000;
+
 /// The limits on the puts that are in flight while a scenario fills the store.
 const FILL_CLIENTS_MAX: usize = 512;
 const FILL_BYTES_MAX: usize = 2 << 20;
@@ -156,8 +159,12 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
     }
     // The latency scenarios use fewer keys, so that filling the store takes less time.
     let has_one_client = matches!(scenario, Scenario::LonePut | Scenario::SystemCalls);
-    let keys = if scenario.has_fixed_rate() || has_one_client { 1000 } else { KEYS };
-    let keys = keys.min(STATE_BYTES_MAX.div_ceil(bytes as u64));
+    let keys = if scenario == Scenario::Durable {
+        DURABLE_KEYS
+    } else {
+        let keys = if scenario.has_fixed_rate() || has_one_client { 1000 } else { KEYS };
+        keys.min(STATE_BYTES_MAX.div_ceil(bytes as u64))
+    };
     let values = Values { keys, bytes };
     let mut run = Run { database, connections, values, concurrency, window: 2 * window };
     if scenario != Scenario::DiskBytes {

@@ -88,6 +88,12 @@ impl Survey {
     }
 }
 
+/// Turns a node into a witness, and returns it as a member.
+fn witness(status: &mut Status) -> Member {
+    status.incarnation.0 |= u64::from_be_bytes(*b"witn\0\0\0\0");
+    Member::of_incarnation(status.id, status.incarnation, member(status.id.0).address)
+}
+
 fn from_fields<T: DeserializeOwned>(fields: Value) -> T {
     serde_json::from_value(fields).unwrap()
 }
@@ -123,6 +129,11 @@ fn cause(kind: Kind, survey: &mut Survey) {
             survey.at(2).configuration = Configuration::of_members([new_disk], [], []);
         }
         Kind::SeveralLeaders => survey.at(2).role = Role::Leader,
+        Kind::SeveralWitnesses => {
+            let voters = [member(1), witness(survey.at(2)), witness(survey.at(3))];
+            let members = Configuration::of_members(voters, [], []);
+            (1..=3).for_each(|id| survey.at(id).configuration = members.clone());
+        }
         Kind::TlsRefusal => survey.fail(2, "no secure connection: it is revoked"),
         Kind::Busy => survey.fail(2, "node 2 is busy"),
         Kind::NoData => survey.fail(2, "node 2 has no data yet"),
