@@ -332,6 +332,12 @@ impl<T> Forward<'_, T> {
         }
     }
 
+    /// Returns how long the caller has waited, if it has the time `left`. A client counts its time itself.
+    fn waited_millis(&self, left: Duration) -> u32 {
+        let waited = self.timeout.saturating_sub(left).as_millis().try_into().unwrap_or(u32::MAX);
+        if self.patience == Patience::Client { 0 } else { waited }
+    }
+
     /// Waits until `is_wanted` accepts the view. Returns `false` if the node stops before that.
     async fn until(&self, is_wanted: impl Fn(View) -> bool) -> bool {
         let mut watcher = Watcher::new(&self.handle.published);
@@ -350,6 +356,7 @@ impl<T> Forward<'_, T> {
             draft: self.draft.clone(),
             respond,
             patience: self.patience,
+            waited_millis: self.waited_millis(timeout),
         });
         match within(runtime, timeout, result).await {
             Some(Ok(result)) => Ok(result.inspect(|it| self.warn_if_unfit(it))?),
@@ -407,9 +414,14 @@ impl<T> Forward<'_, T> {
         }
         let incarnation =
             self.handle.published.read(|status| status.configuration.member(leader)?.incarnation);
-        // Otherwise a busy leader would hold the proposal for longer than the client waits, and collect its copies.
-        let marked =
-            (self.patience == Patience::Client).then(|| self.draft.clone().stamp(CALLER_REPEATS));
+        // Without the mark, a busy leader would hold the proposal for longer than the caller waits.
+        let mark = match self.patience {
+            Patience::Client => CALLER_REPEATS,
+            Patience::Forwarded | Patience::Local => {
+                Duration::from_millis(self.waited_millis(timeout).into())
+            }
+        };
+        let marked = (!mark.is_zero()).then(|| self.draft.clone().stamp(mark));
         let payload = marked.as_deref().unwrap_or(self.draft.payload());
         let request = Forwarded::encode(incarnation, self.origin, self.version, payload)
             .map_err(|error| ProposeError::Serialize { problem: error.to_string() })?;

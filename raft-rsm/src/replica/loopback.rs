@@ -96,7 +96,7 @@ impl Connector for Loopback {
         let (sender, answer) = oneshot::channel();
         let reply = Reply::new(move |answer| drop(sender.send(answer)));
         match self.server.read_own(&self.origin, &request, reply) {
-            Some(Request::Propose { draft, respond, patience: _ }) => {
+            Some(Request::Propose { draft, respond, .. }) => {
                 return match self.propose(draft, respond, deadline).await {
                     // The client could not follow a hint about the leader.
                     Err(ProposeError::NotLeader { leader: Some(leader) }) => {

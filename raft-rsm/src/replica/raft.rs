@@ -191,6 +191,7 @@ impl<M: StateMachine> Raft<M> {
             draft,
             respond: Proposer::Session(caller),
             patience: Patience::Local,
+            waited_millis: 0,
         };
         self.call(request, ProposeError::Maybe(Uncertain::Stopped)).await
     }
@@ -218,6 +219,7 @@ impl<M: StateMachine> Raft<M> {
             draft,
             respond: Proposer::Command(caller),
             patience: Patience::Local,
+            waited_millis: 0,
         };
         let stopped = || ProposeError::Maybe(Uncertain::Stopped);
         self.call(request, stopped()).await?.take().ok_or_else(stopped)

@@ -37,6 +37,8 @@ pub(crate) enum Request {
         draft: Draft,
         respond: Proposer,
         patience: Patience,
+        /// How long the caller had already waited when it sent this attempt.
+        waited_millis: u32,
     },
     Query {
         query: Value,

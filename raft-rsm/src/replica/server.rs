@@ -275,10 +275,11 @@ impl Server {
                 return Err(ProtocolError::Body("it is no proposal".to_owned()).into());
             }
         };
-        if let Request::Propose { patience, .. } = &mut request
+        if let Request::Propose { patience, waited_millis, .. } = &mut request
             && payload.time != protocol::CALLER_REPEATS
         {
             *patience = Patience::Forwarded;
+            *waited_millis = payload.time.as_millis().try_into().unwrap_or(u32::MAX);
         }
         // The request names the incarnation that the sender expects the leader to have. If this node has
         // another incarnation, it may lead another cluster with the same id, so it refuses the command.
@@ -309,6 +310,7 @@ impl Server {
             draft,
             respond: Proposer::Command(respond),
             patience: Patience::Client,
+            waited_millis: 0,
         })
     }
 
@@ -333,6 +335,7 @@ fn session(draft: Draft, reply: &mut Reply) -> Request {
         draft,
         respond: Proposer::Session(Responder::remote(reply.take())),
         patience: Patience::Client,
+        waited_millis: 0,
     }
 }
 

@@ -4,7 +4,8 @@
 //! [Forwarded: postcard][payload of the entry, without its log time]
 //! ```
 //!
-//! The place of the log time is zero, or [`CALLER_REPEATS`]. Releases up to 0.1.5 ignore that place.
+//! The place of the log time holds [`CALLER_REPEATS`], or else the whole milliseconds for which the caller has already
+//! waited. Releases up to 0.1.5 send zero, and ignore that place.
 
 use std::time::Duration;
 

@@ -108,6 +108,7 @@ impl Harness {
             draft: command(0),
             respond: Proposer::Command(caller),
             patience: crate::replica::request::Patience::Local,
+            waited_millis: 0,
         };
         self.driver().io.handle().intake.request(request);
         self.pass(Duration::ZERO);

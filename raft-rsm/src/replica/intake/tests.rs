@@ -48,6 +48,7 @@ fn propose(intake: &Intake, len_bytes: usize) -> bool {
         draft,
         respond: Proposer::Command(Responder::Local(sender)),
         patience: crate::replica::request::Patience::Local,
+        waited_millis: 0,
     });
     match answer.now_or_never() {
         None => true,

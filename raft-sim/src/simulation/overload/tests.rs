@@ -116,6 +116,18 @@ fn new_leader_under_overload_works_at_capacity() {
 }
 
 #[test]
+fn forwarded_burst_leaves_no_doubt_across_a_transfer() {
+    scenario(|cluster, load| async move {
+        load.send(Path::Forwarded, 200);
+        cluster.sleep(5 * SECOND).await;
+        let leader = cluster.replica(cluster.leader().unwrap()).unwrap();
+        leader.transfer_leadership(None).await.unwrap();
+        load.check_history().await.unwrap();
+        assert_eq!(load.commands(Outcome::InDoubt, START), 0);
+    });
+}
+
+#[test]
 fn cluster_is_normal_ten_seconds_after_a_stall() {
     for path in [Path::Named, Path::Forwarded] {
         scenario(|cluster, load| async move {

@@ -19,7 +19,8 @@ pub(crate) struct Proposal {
     pub(crate) draft: Draft,
     pub(crate) respond: Proposer,
     pub(crate) patience: Patience,
-    /// When the driver took the proposal, on the runtime's clock.
+    /// When the driver took the proposal, on the runtime's clock. For a forwarded proposal that has waited
+    /// elsewhere, this is earlier by that wait, because the caller's time limit has run since then.
     pub(crate) arrived_at: Duration,
 }
 

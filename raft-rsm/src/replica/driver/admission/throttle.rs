@@ -133,7 +133,9 @@ impl<T> Throttle<T> {
     pub(super) fn push(&mut self, request: T, ticket: Ticket) {
         self.load.add(ticket.bytes);
         let list = self.queues[ticket.queue()].lists.entry(ticket.caller).or_default();
-        list.push_back((ticket, request));
+        // A forwarded command may have waited at an earlier leader.
+        let place = list.partition_point(|(it, _)| it.arrived_at <= ticket.arrived_at);
+        list.insert(place, (ticket, request));
     }
 
     /// Returns the next request for the machine.
