@@ -274,6 +274,17 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'raft_witness{instance="faulty"}', values: 1+0x40}
+      - {series: 'raft_role{instance="faulty", role="leader"}', values: 1+0x40}
+      - {series: 'raft_witness{instance="healthy"}', values: 1+0x40}
+      - {series: 'raft_role{instance="healthy", role="leader"}', values: 0+0x29 1 0+0x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="RaftWitnessLeads", instance="faulty"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'raft_witness{instance="faulty"}', values: 1+0x40}
       - {series: 'raft_log_bytes{instance="faulty"}', values: 0+10x40}
       - {series: 'raft_room_bytes{instance="faulty"}', values: 1000-10x40}
       - {series: 'raft_witness{instance="healthy"}', values: 1+0x40}

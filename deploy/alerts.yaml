@@ -129,12 +129,20 @@ groups:
           summary: The disk has no room for commands. Free some space.
           manual: docs/storage.md#full-disks
 
+      - alert: RaftWitnessLeads
+        expr: raft_witness == 1 and ignoring (role) raft_role{role="leader"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The witness finds no full node that can take over, so no client is served. Start the other full node.
+          manual: docs/witness.md#what-it-costs
+
       - alert: RaftWitnessDiskFillsUp
         expr: raft_witness == 1 and raft_log_bytes > raft_room_bytes / 4
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The log of the witness has taken a fifth of its room. Start or remove the full node that is down.
+          summary: The log of the witness has taken a fifth of its room. Start or remove the full node that it cannot reach.
           manual: docs/witness.md#size-the-disk
 
       - alert: RaftSnapshotRefused
@@ -192,7 +200,7 @@ groups:
 
       # Raise the two numbers if you raise `snapshot_log_bytes` or `snapshot_log_ratio`.
       - alert: RaftNoSnapshots
-        expr: raft_log_bytes > 2^28 + 8 * raft_snapshot_bytes and changes(raft_snapshot_index[10m]) == 0
+        expr: raft_log_bytes > 2^28 + 8 * raft_snapshot_bytes and changes(raft_snapshot_index[10m]) == 0 unless raft_witness == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -41,7 +41,7 @@ impl Identity {
     /// Returns whether the node is a [witness](crate::Options::witness).
     #[must_use]
     pub fn is_witness(&self) -> bool {
-        crate::witness::has_incarnation(self.incarnation)
+        crate::witness::is_witness_incarnation(self.incarnation)
     }
 }
 

@@ -324,14 +324,14 @@ impl Status {
     /// Returns whether this node is a [witness](crate::Options::witness).
     #[must_use]
     pub fn is_witness(&self) -> bool {
-        witness::has_incarnation(self.incarnation)
+        witness::is_witness_incarnation(self.incarnation)
     }
 
     /// Returns the members of [`Status::configuration`] that are witnesses, whether they run or not.
     #[must_use]
     pub fn witnesses(&self) -> Vec<NodeId> {
         let members = self.configuration.members().into_iter();
-        members.filter(|it| witness::is_member(it)).map(|it| it.id).collect()
+        members.filter(|it| witness::is_witness(it)).map(|it| it.id).collect()
     }
 }
 

@@ -10,7 +10,10 @@
 //!
 //! - The witness compacts its log. It waits until all full voters have the entries (`duties/snapshots/full_voters.rs`).
 //! - The witness gets a leader's snapshot, because it lacks the snapshot's last entry. A majority has then stored
-//!   that entry without the witness. This reason does not hold for two witnesses, so [`check_voters`] refuses them.
+//!   that entry without the witness. This argument fails for two witnesses, so [`check_voters`] refuses them.
+//!
+//! If the witness has lost entries that it had stored, a full node that was down meanwhile depends on the other full
+//! node until it has caught up. So does a full node that is new, or has lost entries itself.
 //!
 //! A witness applies no command (`applier/apply.rs`), refuses all requests (`driver/requests.rs`), and stores stubs
 //! as its snapshots. It leads only until a full voter has its log (`duties/succession.rs`).
@@ -28,18 +31,18 @@ pub(crate) fn new_incarnation(random: u64, is_witness: bool) -> Incarnation {
     Incarnation(if is_witness { TAG << 32 | random >> 32 } else { random })
 }
 
-pub(crate) fn has_incarnation(incarnation: Incarnation) -> bool {
+pub(crate) fn is_witness_incarnation(incarnation: Incarnation) -> bool {
     incarnation.0 >> 32 == TAG
 }
 
 /// Returns `false` for a member whose incarnation is not known yet.
-pub(crate) fn is_member(member: &Member) -> bool {
-    member.incarnation.is_some_and(has_incarnation)
+pub(crate) fn is_witness(member: &Member) -> bool {
+    member.incarnation.is_some_and(is_witness_incarnation)
 }
 
 /// Fails unless a node may start in this role on the data with this incarnation.
 pub(crate) fn check_role(incarnation: Incarnation, is_witness: bool) -> Result<(), &'static str> {
-    match (has_incarnation(incarnation), is_witness) {
+    match (is_witness_incarnation(incarnation), is_witness) {
         (false, true) => Err(
             "the option `witness` is set, but this is the data of a full node, and stays unchanged; set the \
              option only for the witness, and not in a file or variable that all nodes share; a new witness \

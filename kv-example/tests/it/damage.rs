@@ -33,7 +33,7 @@ fn damaged_last_record_loses_no_acknowledged_write() {
     damage(&cluster, damaged, "log", "acknowledged");
     cluster.restart(3);
     let ran = cluster.refused_start(damaged, &[]);
-    assert!(ran.stderr.contains("no voter that answers has entry"), "{ran:?}");
+    assert!(ran.stderr.contains("no full voter that answers has entry"), "{ran:?}");
 
     // Two nodes are enough for the repair. The test then kills the intact node, so that the
     // repaired node has the only copy.

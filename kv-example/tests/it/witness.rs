@@ -88,7 +88,7 @@ fn start_in_the_wrong_role_changes_no_file() {
     let shared = ["--config", &cluster.path("shared.toml")];
     cluster.refused_start(1, &shared).fails(2, &["that all nodes share"]);
     Ran::of(cluster.node_command(1, &[]).env("RAFT_WITNESS", "1")).fails(2, &["a full node"]);
-    cluster.refused_start(WITNESS, &["--witness", "--priority", "1"]).fails(2, &["priority"]);
+    cluster.refused_start(WITNESS, &["--witness", "--priority", "1"]).fails_last(2, &["priority"]);
     assert!(all_files(&cluster) == before);
     (1..=3).for_each(|id| spawn(&mut cluster, id));
     assert_eq!(cluster.run(&["get", "k"]).ok().text(), "v\n");

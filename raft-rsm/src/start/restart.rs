@@ -158,7 +158,7 @@ impl Locked for DataDir {
                 loss, unless it has lost a database"
                 .to_owned(),
             NoSource::NotFound => format!(
-                "no voter that answers has entry {} of term {} and knows this node as a member; start \
+                "no full voter that answers has entry {} of term {} and knows this node as a member; start \
                  the other nodes, and then this one; if all of them run and elect no leader, recover the \
                  cluster from an intact node",
                 last.index, last.term

@@ -94,8 +94,9 @@ fn keep(
     let stored = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(Incarnation);
     let stored = stored.filter(|stored| text.get(..len) == Some(text_of(*stored).as_bytes()));
     // The operator may have corrected the node's role since.
-    let has_role =
-        |it: &Incarnation| witness::has_incarnation(*it) == witness::has_incarnation(drawn);
+    let has_role = |it: &Incarnation| {
+        witness::is_witness_incarnation(*it) == witness::is_witness_incarnation(drawn)
+    };
     let incarnation = stored.filter(has_role).unwrap_or(drawn);
     // Even a stored incarnation is written again, because the earlier process may have failed to sync it. The
     // text goes into a new file that replaces the old one, because a power failure could tear an overwrite of

@@ -403,6 +403,9 @@ impl Storage for FileStorage {
         // If the node takes a snapshot itself, its log contains the snapshot's last entry. So a snapshot
         // that ends after the log comes from the leader.
         let is_received = meta.last.index > self.inner.wal.last_index();
+        if self.identity().is_witness() {
+            self.reserve.make_room_for_stub();
+        }
         self.inner.snapshots.create(meta, is_received).map_err(StorageError::in_running_node)
     }
 

@@ -124,10 +124,24 @@ impl Reserve {
         state.file.as_ref().is_some_and(|file| shorten(&**file, self.bytes))
     }
 
+    /// Frees part of the reserve if a stub would not fit. The log of a witness is expected to fill the disk, and
+    /// only a new stub lets the witness compact it.
+    pub(super) fn make_room_for_stub(&self) {
+        let is_full = self.fs.available_bytes(&self.dir).is_some_and(|it| it < self.bytes / 16);
+        if is_full && let Some(file) = &lock(&self.state).file {
+            shorten(&**file, self.bytes);
+        }
+    }
+
     /// Records that the write has succeeded after [`Reserve::release`], so the reserve may be refilled.
     pub(super) fn was_enough(&self) {
         lock(&self.state).is_needed = false;
     }
+}
+
+/// Leaves out a value near `u64::MAX`, by which [`Reserve::room_bytes`] reports an unknown free space.
+pub(crate) fn known_room(bytes: Option<u64>) -> Option<u64> {
+    bytes.filter(|bytes| *bytes <= u64::MAX / 2)
 }
 
 /// Opens or creates the reserve file. If an older release has filled the file with zeroes, this function

@@ -224,7 +224,7 @@ impl State {
 
     /// Returns whether the configuration shows that the member `id` is a witness.
     pub(super) fn is_witness(&self, id: NodeId) -> bool {
-        self.node.configuration().member(id).is_some_and(witness::is_member)
+        self.node.configuration().member(id).is_some_and(witness::is_witness)
     }
 
     pub(super) fn other_members(&self) -> Vec<NodeId> {

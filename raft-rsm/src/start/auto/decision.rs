@@ -134,7 +134,7 @@ impl Own<'_> {
             let missing = self.describe(round, |answer| !is_ready(answer));
             format!("a node with data, or for all listed nodes to found a cluster ({missing})")
         })?;
-        let witnesses = first.voters().iter().filter(|it| witness::is_member(it)).map(|it| it.id);
+        let witnesses = first.voters().iter().filter(|it| witness::is_witness(it)).map(|it| it.id);
         witness::check_voters(&Vec::from_iter(witnesses), first.voters().len())
             .map_err(|problem| format!("an operator: {problem}"))?;
         // Only the first listed voter founds the cluster. With several founders, the nodes could split

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raft_core::{Envelope, Incarnation, LogIndex, Message, NodeId, PeerStatus, Replication, Term};
 
-use self::follower::{Follower, Sample};
+use self::follower::{Follower, Sample, Stall};
 use self::rounds::Rounds;
 use super::NEVER;
 use super::snapshot_sending::SnapshotSending;
@@ -235,7 +235,10 @@ impl Watched {
             Replication::Probe | Replication::Snapshot => peer.next.0.saturating_sub(1),
         };
         let entries_behind = sample.last.0.saturating_sub(has);
-        let stalled = verdict.stall.map(follower::Stall::advice);
+        let lacks_source = verdict.needs_snapshot && state.options.witness;
+        let stall =
+            verdict.stall.map(|stall| if lacks_source { Stall::WitnessLeads } else { stall });
+        let stalled = stall.map(Stall::advice);
         if let Some(advice) = stalled.filter(|_| state.now >= self.warn_at) {
             self.warn_at = state.after(WARN_EACH);
             self.is_reported = true;

@@ -13,6 +13,7 @@ use super::followers::Followers;
 use crate::options::Options;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
+use crate::storage::reserve::known_room;
 use crate::storage::room::Claim;
 
 const MEASURE_EACH: Duration = Duration::from_millis(500);
@@ -93,10 +94,9 @@ impl DiskSpace {
         self.measured_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(used_bytes))
     }
 
-    /// Returns `None` if the storage does not know its free space. `FileStorage` reports an unknown free space
-    /// as nearly `u64::MAX`, so very large values count as unknown too.
+    /// Returns `None` if the storage does not know its free space.
     pub(super) fn known_free_bytes(&self) -> Option<u64> {
-        Some(self.free_bytes()).filter(|bytes| *bytes <= u64::MAX / 2)
+        known_room(Some(self.free_bytes()))
     }
 
     /// Whether the write in progress waits for free space.

@@ -282,7 +282,7 @@ impl Membership {
         };
         // The leader learns of a new voter's impairment only while that node catches up.
         let is_healthy = judge(target, state).is_ok();
-        // The same goes for a new voter's role.
+        // It also learns only then whether the new voter is a witness.
         let checked = match check_witnesses(target, state) {
             Err(problem) if state.node.cancel_change() => Err(problem),
             Ok(()) | Err(_) => new_voters.run(state, upgrade, is_healthy),
@@ -325,11 +325,11 @@ impl Membership {
 /// founded with too many witnesses can still get more full nodes, and remove one witness after the other.
 fn check_witnesses(target: &Configuration, state: &State) -> Result<(), String> {
     let is_witness = |voter: &&Member| match voter.incarnation {
-        Some(incarnation) => witness::has_incarnation(incarnation),
+        Some(incarnation) => witness::is_witness_incarnation(incarnation),
         None => state.is_witness(voter.id),
     };
     let witnesses = Vec::from_iter(target.voters().iter().filter(is_witness).map(|it| it.id));
-    let present = state.node.configuration().voters().iter().filter(|it| witness::is_member(it));
+    let present = state.node.configuration().voters().iter().filter(|it| witness::is_witness(it));
     let is_no_worse = witnesses.len() <= present.count() && witnesses.len() < target.voters().len();
     if is_no_worse || !state.leads() {
         return Ok(());

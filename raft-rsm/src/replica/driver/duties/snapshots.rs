@@ -262,7 +262,8 @@ impl Snapshots {
         let now = state.now;
         let log = self.measure_log(state, disk);
         self.is_applied = self.is_applied_in(&log);
-        let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
+        let may_fit =
+            self.is_witness || disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
         let is_sending = sending.are_running() || sending.live_follower_waits(now);
         let wants_short_replay = self.replay_due_at().is_some_and(|at| at <= now);
         let replays_long = wants_short_replay && may_fit && !is_sending && !self.is_state_suspect;

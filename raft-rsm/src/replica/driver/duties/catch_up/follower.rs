@@ -64,6 +64,7 @@ pub(super) enum Stall {
     StoresNothing,
     ReceivesNothing,
     LagGrows,
+    WitnessLeads,
 }
 
 impl Stall {
@@ -72,6 +73,9 @@ impl Stall {
         match self {
             Stall::SnapshotTooLong => {
                 "it refuses the snapshot as too long; raise its option snapshot_bytes_max"
+            }
+            Stall::WitnessLeads => {
+                "it needs a snapshot, which a witness does not have; start the other full node"
             }
             Stall::TransfersFail => {
                 "the transfers of a snapshot to it fail again and again; check its log, the free \

@@ -135,7 +135,7 @@ impl Confirmations {
         point.answers.retain(|(voter, _)| *voter != peer);
         point.answers.push((peer, told == point.message()));
         let voters = members.voters().iter().chain(members.outgoing());
-        let mut full = voters.filter(|it| !witness::is_member(it));
+        let mut full = voters.filter(|it| !witness::is_witness(it));
         point.recorded.is_confirmed |= full.all(|it| it.id == self.id || point.agrees(it.id));
     }
 

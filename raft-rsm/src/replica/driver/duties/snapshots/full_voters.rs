@@ -40,7 +40,7 @@ impl FullVoters {
     pub(super) fn ask(&mut self, last: LogIndex, state: &mut State) -> Option<Duration> {
         let members = state.node.configuration().clone();
         let voters = members.voters().iter().chain(members.outgoing());
-        let full = Vec::from_iter(voters.filter(|it| !witness::is_member(it)));
+        let full = Vec::from_iter(voters.filter(|it| !witness::is_witness(it)));
         let has_confirmed =
             |it: &Member| it.incarnation.is_some_and(|it| self.confirmed.contains(&it));
         let missing = full.iter().filter(|it| !has_confirmed(it));
@@ -54,7 +54,8 @@ impl FullVoters {
             if self.questions == QUESTIONS_BEFORE_WARNING {
                 tracing::warn!(
                     node = %state.node.id(), nodes = ?Vec::from_iter(peers.iter().map(|id| id.0)), entry = %last,
-                    "the log of this witness grows until all full voters have this entry; start or remove these nodes"
+                    "the log of this witness grows until all full voters have confirmed this entry; check that these \
+                     nodes run and that the witness can reach them, or remove them"
                 );
             }
             let timeout = state.election_timeout();
