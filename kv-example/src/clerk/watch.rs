@@ -164,7 +164,7 @@ impl Watch {
         mut oldest: Revision,
     ) -> Result<Option<(Vec<Event>, Cursor)>, WatchError> {
         self.forgot.clear();
-        let mut undecided = Vec::new();
+        let mut all_answered = true;
         for node in self.client.nodes() {
             let answer = self.client.query_at(node, query).await;
             match answer.and_then(changes) {
@@ -173,20 +173,14 @@ impl Watch {
                 }
                 // The node did not answer, or has not applied the log beyond `self.next` yet. It
                 // may remember the events, or receive them later.
-                Ok(Changes::Events { .. }) | Err(_) => undecided.push(node),
+                Ok(Changes::Events { .. }) | Err(_) => all_answered = false,
                 Ok(Changes::Compacted { oldest: other }) => {
                     self.forgot.push(node);
                     oldest = oldest.min(other);
                 }
             }
         }
-        // A witness has no events.
-        if let Some(node) = self.forgot.first().filter(|_| !undecided.is_empty())
-            && let Ok(status) = self.client.status(*node).await
-        {
-            undecided.retain(|node| !status.witnesses().contains(node));
-        }
-        if undecided.is_empty() || self.failed_searches >= SEARCHES_MAX {
+        if all_answered || self.failed_searches >= SEARCHES_MAX {
             return Err(WatchError::Compacted { oldest });
         }
         self.failed_searches += 1;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::deduplication::nanos;
 use crate::options::Options;
 use crate::replica::driver::Capacity;
+use crate::storage::reserve::known_room;
 use crate::transport::TransportCounters;
 
 /// The work of a node since its start, for local callers and remote clients together: see
@@ -84,13 +85,14 @@ pub(crate) struct Recorded {
     pub(crate) proposal_latencies: Option<Box<Latencies>>,
     pub(crate) read_latencies: Option<Box<Latencies>>,
     pub(crate) write_latencies: Latencies,
-    pub(crate) room_bytes: Option<u64>,
+    /// `u64::MAX` while it is unknown.
+    pub(crate) room_bytes: u64,
 }
 
 impl Recorded {
     pub(crate) fn new(options: &Options) -> Recorded {
         let call_nanos_max = NonZeroU64::new(nanos(options.core.election_timeout));
-        Recorded { call_nanos_max, ..Recorded::default() }
+        Recorded { call_nanos_max, room_bytes: u64::MAX, ..Recorded::default() }
     }
 
     pub(crate) fn timed(&mut self, call: Call) -> &mut Timed {
@@ -126,7 +128,7 @@ impl Recorded {
             proposal_latencies: self.proposal_latencies.as_deref().cloned().unwrap_or_default(),
             read_latencies: self.read_latencies.as_deref().cloned().unwrap_or_default(),
             write_latencies: self.write_latencies.clone(),
-            room_bytes: self.room_bytes,
+            room_bytes: known_room(self.room_bytes),
             transport,
         }
     }

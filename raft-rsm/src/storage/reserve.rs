@@ -140,8 +140,8 @@ impl Reserve {
 }
 
 /// Leaves out a value near `u64::MAX`, by which [`Reserve::room_bytes`] reports an unknown free space.
-pub(crate) fn known_room(bytes: Option<u64>) -> Option<u64> {
-    bytes.filter(|bytes| *bytes <= u64::MAX / 2)
+pub(crate) fn known_room(bytes: u64) -> Option<u64> {
+    Some(bytes).filter(|bytes| *bytes <= u64::MAX / 2)
 }
 
 /// Opens or creates the reserve file. If an older release has filled the file with zeroes, this function

@@ -130,7 +130,7 @@ const KNOBS: &[Knob] = knobs! {
     node.packets_pending_max, node.packets_pending_bytes_max, node.reads_at_once_max,
     node.divergence_check_entries, node.version_max, node.session_idle_max, node.sessions_max,
     node.session_bytes_max, node.name_age_max, node.names_max, node.name_bytes_max,
-    node.shutdown_timeout, node.verify_start, node.priority,
+    node.shutdown_timeout, node.verify_start, node.priority, node.witness,
 
     storage.segment_bytes, storage.preallocate_bytes, host.groups_max, host.tail_bytes_max,
 
@@ -235,6 +235,8 @@ impl Trial {
             must_work &= *extreme == Extreme::Max || !RESTRICTIONS.contains(name);
             must_work &= !causes_warning(name, *extreme);
         }
+        // All nodes share the settings, and a cluster of witnesses has no state. `status` reports that.
+        must_work &= !settings.node.witness;
         if !must_work {
             settings.client.deadline = settings.client.deadline.min(Duration::from_millis(50));
         }

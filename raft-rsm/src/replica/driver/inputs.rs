@@ -20,7 +20,6 @@ use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
 use crate::replica::applier::{Installed, Report, Summary, Work};
 use crate::replica::intake::Completion;
-use crate::storage::reserve::known_room;
 use crate::sync::lock;
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
@@ -232,7 +231,7 @@ impl Driver {
                 duties.storage_checked();
             }
             Completion::FreeSpace(bytes) => {
-                lock(&self.io.handle().metrics).room_bytes = known_room(bytes);
+                lock(&self.io.handle().metrics).room_bytes = bytes.unwrap_or(u64::MAX);
                 duties.free_space_measured(bytes, state);
             }
             Completion::PeerStatus(peer, status) => {

@@ -96,7 +96,7 @@ impl DiskSpace {
 
     /// Returns `None` if the storage does not know its free space.
     pub(super) fn known_free_bytes(&self) -> Option<u64> {
-        known_room(Some(self.free_bytes()))
+        known_room(self.free_bytes())
     }
 
     /// Whether the write in progress waits for free space.
