@@ -130,7 +130,7 @@ async fn witness(keys: u64, rounds: u16) -> Result<()> {
     }
     for _ in 0..rounds {
         for (nodes, rates) in [&mixed, &full].into_iter().zip(&mut rates) {
-            let put = |client: Client<Accounts>, number| async move {
+            let put = move |client: Client<Accounts>, number| async move {
                 let key = number * 1_000_003 % keys;
                 Ok(client.propose(&(key..key + 1, Duration::ZERO)).await?)
             };
