@@ -177,6 +177,7 @@ pub(crate) fn state(id: NodeId, status: Option<&Status>) -> String {
     if configuration.member(id).is_some_and(|own| !own.is(id, status.incarnation)) {
         text.push_str(", replaces another incarnation");
     }
+    text.extend(status.is_witness().then_some(", is a witness"));
     text.extend(status.lost.map(|lost| format!(", has lost entries up to {lost}")));
     text.extend(status.forgetful.iter().map(|node| format!(", node {node} is forgetful")));
     text.extend(status.waits_for.iter().map(|what| format!(", waits for {what}")));

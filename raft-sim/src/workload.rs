@@ -216,7 +216,8 @@ impl<W: Workload> Session<W> {
             let of_any = client.query_with(&query, consistency);
             drop(query);
             if asks_one && let Ok(answer) = of_one.await {
-                *is_here = cluster.life(node) == life;
+                // A witness sends the client on to the leader.
+                *is_here = cluster.life(node) == life && !cluster.any.is_witness(node);
                 return answered(answer);
             }
             of_any.await.map_or(Ended::Failed, answered)

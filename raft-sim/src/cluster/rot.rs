@@ -30,6 +30,8 @@ pub(super) struct Rot {
     /// about to lose them. So the simulator flips no bit on any disk meanwhile, because the flip could
     /// destroy the only remaining copy of an entry.
     has_lost_directory: bool,
+    /// Whether a fault has ever destroyed entries that the node had stored.
+    pub(super) has_lost_entries: bool,
 }
 
 impl Rot {
@@ -116,6 +118,7 @@ impl AnyCluster {
             node.disk.undo(&flip);
             "bit rot (refused)"
         } else if is_under_repair(&node.disk) {
+            node.rot.has_lost_entries = true;
             "bit rot (repaired)"
         } else {
             // A node with a database does not read a snapshot that it does not need, so the flipped bit can

@@ -67,8 +67,12 @@ impl Nemesis {
         cluster.sleep(age).await;
         // The rollback waits until no other disk is wiped or damaged. In a cluster of three, the loss of data
         // on a second disk would be a loss of the majority.
-        let others_are_intact = || self.operator().wiped.is_empty() && !cluster.has_damaged_disk();
-        let now = self.when(until, || status().filter(|_| others_are_intact())).await?;
+        let others_are_intact = |own: &Status| {
+            self.operator().wiped.is_empty()
+                && !cluster.has_damaged_disk()
+                && !cluster.replaces_log_of_witness(node, &own.configuration)
+        };
+        let now = self.when(until, || status().filter(others_are_intact)).await?;
         // The only full voter of a cluster is not rolled back, because that would be a loss of the only state.
         let voter_sets = [now.configuration.voters(), now.configuration.outgoing()];
         if now.incarnation != before.incarnation
@@ -98,6 +102,7 @@ impl Nemesis {
         self.emit_fault(kind, format!("node {node}, from entry {} to {}", now.last, before.last));
         cluster.crash(node, Crash::Killed);
         cluster.disk(node).restore(copy);
+        cluster.note_lost_entries(node);
         self.emit(Event::OldCopy { node, is_restored: true });
         match start {
             Start::Verified => self.verify_start(node, true),

@@ -200,6 +200,7 @@ impl Nemesis {
         cluster.remember_address(id);
         self.lose_directory(id, end).await;
         cluster.wipe(id);
+        cluster.note_lost_entries(id);
         let nemesis = self.clone();
         let task = async move { nemesis.readmit(id, is_voter).await };
         cluster.executor().spawn(WORLD, "operator", task.boxed());
@@ -217,7 +218,9 @@ impl Nemesis {
             return None;
         }
         let settled = self.settled()?;
-        if self.is_needed_for_repair(id, &settled) {
+        if self.is_needed_for_repair(id, &settled)
+            || self.cluster.replaces_log_of_witness(id, &settled)
+        {
             return None;
         }
         let status = self.cluster.status(id)?;
