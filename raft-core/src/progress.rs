@@ -514,11 +514,15 @@ impl Progress {
                 // The link is measured only in the state `Replicate`, because `inflight_bytes` does not
                 // include probes and snapshots. Only the answer to `timed_round` counts. If the heartbeat of
                 // that round was lost, the answer to a later round would make the link look slower than it
-                // is.
-                if timed_round == round {
-                    self.window.measure(departure.inflight_bytes, now.saturating_sub(departure.at));
+                // is. If entries were lost, a quick answer would make it look faster.
+                let latency = now.saturating_sub(departure.at);
+                let has_lost_entries = received.max(self.matched).next() < next;
+                if timed_round == round
+                    && (!has_lost_entries || self.window.exceeds_target(latency))
+                {
+                    self.window.measure(departure.inflight_bytes, latency);
                 }
-                if received.max(self.matched).next() < next {
+                if has_lost_entries {
                     self.probe(received.next());
                 } else if self.matched.next() < next {
                     self.ask = Some(next.previous());

@@ -80,6 +80,10 @@ impl SendWindow {
         inflight_bytes > self.bytes / GROWTH_MAX
     }
 
+    pub(crate) fn exceeds_target(&self, latency: Duration) -> bool {
+        latency > self.target
+    }
+
     /// Records that the link has delivered `bytes` within `latency` or faster.
     pub(crate) fn grow(&mut self, bytes: usize, latency: Duration) {
         self.target = self.target.min(self.target_for(latency));

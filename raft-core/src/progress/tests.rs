@@ -31,6 +31,20 @@ fn small_message_is_not_timed() {
 }
 
 #[test]
+fn lost_entries_can_lower_the_window_but_not_raise_it() {
+    let window_after = |received, millis| {
+        let mut peer = replicating();
+        peer.sent(1, LogIndex(6), 20_000);
+        peer.takes_round(2, RoundKind::Due, &Limits::default(), Duration::ZERO);
+        peer.heartbeat_answered(2, LogIndex(received), Duration::from_millis(millis));
+        peer.window
+    };
+    assert!(window_after(6, 1).has_room(70_000));
+    assert!(!window_after(5, 1).has_room(16_384));
+    assert!(!window_after(5, 5000).has_room(8192));
+}
+
+#[test]
 fn probe_in_transit_is_not_repeated_for_a_restarted_peer() {
     let mut peer = replicating();
     peer.probe(LogIndex(6));
