@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::Command;
+use std::thread;
 
 use test_support::{Ran, eventually, wait_until};
 
@@ -147,23 +148,46 @@ fn voter_that_is_down_does_not_replace_a_full_one() {
     assert_eq!(cluster.run(&["get", "key"]).ok().text(), "value\n");
 }
 
-#[test]
-fn full_witness_has_room_again_after_the_dead_node_is_removed() {
+/// Starts two full nodes and a witness, kills node 2, and writes until the witness's disk is full.
+fn fill_witness() -> Option<(Cluster, SmallDisk)> {
     let mut cluster = Cluster::new(PROGRAM, 3, &witness::OPTIONS);
     (1..=2).for_each(|id| cluster.restart_with(id, &["--init"]));
     cluster.options.push("--witness".to_owned());
     cluster.restart_with(WITNESS, &["--init"]);
-    let Some(_disk) = SmallDisk::of(&mut cluster, WITNESS) else { return };
+    let disk = SmallDisk::of(&mut cluster, WITNESS)?;
     cluster.wait_until_applied();
     cluster.kill(2);
     let value = "x".repeat(100_000);
-    let put = |key: u32, timeout| {
-        cluster.run(&["put", &key.to_string(), &value, "--timeout", timeout]).stderr
-    };
+    let put = |key: u32| cluster.run(&["put", &key.to_string(), &value, "--timeout", "1"]).stderr;
     // These values would fill the disk several times.
-    (0..300).find(|key| put(*key, "1").contains("the disk is full")).expect("the disk is full");
+    (0..300).find(|key| put(*key).contains("the disk is full")).expect("the disk is full");
+    Some((cluster, disk))
+}
+
+#[test]
+fn full_witness_has_room_again_after_the_dead_node_is_removed() {
+    let Some((cluster, _disk)) = fill_witness() else { return };
     cluster.run(&["remove", "--id", "2"]).ok();
+    let value = "x".repeat(100_000);
     (300..400).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
+}
+
+#[test]
+fn full_witness_has_room_again_after_the_node_returns() {
+    let Some((mut cluster, _disk)) = fill_witness() else { return };
+    cluster.options.pop();
+    cluster.restart(2);
+    // These values exceed the witness's reserve, and arrive before it has compacted its log.
+    let value = "x".repeat(120_000);
+    let put = |key: u32| drop(cluster.run(&["put", &key.to_string(), &value]).ok());
+    thread::scope(|scope| {
+        for key in 300..340 {
+            scope.spawn(move || put(key));
+        }
+    });
+    wait_until("the witness has room", || cluster.status()[WITNESS - 1]["disk_full"] == false);
+    cluster.kill(1);
+    cluster.run(&["put", "key", "value"]).ok();
 }
 
 #[test]

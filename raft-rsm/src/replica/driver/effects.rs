@@ -116,7 +116,7 @@ impl Driver {
             messages.retain(|message| !hosting.ignores(message.to));
         }
         if !messages.is_empty() || self.notices.next_deadline(state) <= state.now {
-            duties.messages_leave(messages);
+            duties.messages_leave(messages, state);
             self.notices.pass(messages, state, |envelope| self.io.send(Packet::Raft(envelope)));
         }
         let new_write = write.as_ref().map(|write| write.id);

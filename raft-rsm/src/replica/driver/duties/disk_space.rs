@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Entry, Member, NodeId};
+use raft_core::{Entry, Envelope, Member, Message, NodeId};
 
 use super::NEVER;
 use super::followers::Followers;
@@ -207,6 +207,21 @@ impl DiskSpace {
         !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state, followers))
     }
 
+    /// Drops the entries for a full witness while a majority has room without it. These entries would use up the
+    /// witness's reserve, and its write would then block the compaction that frees its disk. The core sends them
+    /// again later.
+    pub(super) fn spare_full_witness(
+        &self,
+        messages: &mut Vec<Envelope>,
+        state: &State,
+        followers: &Followers,
+    ) {
+        let Some(witness) = self.full_peers().find(|id| state.is_witness(*id)) else { return };
+        if self.quorum_has_space(state, followers) {
+            messages.retain(|it| it.to != witness || !has_entries(&it.message));
+        }
+    }
+
     pub(super) fn full_peers(&self) -> impl Iterator<Item = NodeId> {
         self.full_peers.keys().copied()
     }
@@ -224,6 +239,10 @@ impl DiskSpace {
         let configuration = state.node.configuration();
         has_majority(configuration.voters()) && has_majority(configuration.outgoing())
     }
+}
+
+fn has_entries(message: &Message) -> bool {
+    matches!(message, Message::AppendEntries { entries, .. } if !entries.is_empty())
 }
 
 #[cfg(test)]

@@ -427,7 +427,8 @@ impl Duties {
         succession::log_move_of_core(was_transferring, state);
     }
 
-    pub(crate) fn messages_leave(&mut self, messages: &[Envelope]) {
+    pub(crate) fn messages_leave(&mut self, messages: &mut Vec<Envelope>, state: &State) {
+        self.disk_space.spare_full_witness(messages, state, &self.followers);
         self.catch_ups.sending(messages);
     }
 
