@@ -262,7 +262,13 @@ async fn over_network(
         return Err(no_members(answers.into_values().filter_map(Result::err)));
     };
     // If the witness is ahead of all full nodes, the backup gets a warning.
-    let full = answers.values().flatten().filter(|it| freshest.is_witness() && !it.is_witness());
+    let is_member = |it: &Status| {
+        freshest.configuration.member(it.id).is_some_and(|member| member.is(it.id, it.incarnation))
+    };
+    let full = answers
+        .values()
+        .flatten()
+        .filter(|it| freshest.is_witness() && !it.is_witness() && is_member(it));
     let node = args.id.map_or(full.max_by_key(|it| it.last).unwrap_or(freshest).id, NodeId);
     let copy = download(&client, node, dir).await?;
     let tls_refusal = tls_refusals(&answers).pop();
