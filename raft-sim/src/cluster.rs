@@ -172,6 +172,8 @@ struct Node {
     /// How the node starts on an empty disk after it has lost its old one. `None`: the node has
     /// never lost its disk.
     lost: Option<Lost>,
+    /// Whether the node has lost its disk, and has not regained its role since.
+    awaits_readmission: bool,
     /// The incarnation, which identifies the node's data directory. `None` until the node has
     /// opened that directory.
     incarnation: Option<Incarnation>,
@@ -225,6 +227,7 @@ impl AnyCluster {
                 applier_stalls_until: Arc::default(),
                 has_data: false,
                 lost: None,
+                awaits_readmission: false,
                 incarnation: None,
                 lives: 0,
                 rot: Rot::default(),

@@ -26,6 +26,23 @@ impl AnyCluster {
         self.lose_disk(id, Lost::Noticed);
     }
 
+    /// Wipes a node that has joined another cluster. The node has had no role with that data, so it awaits a
+    /// readmission only if it did so before.
+    pub(super) fn wipe_foreign_data(&self, id: NodeId) {
+        let awaited = self.nodes().get(&id).is_some_and(|node| node.awaits_readmission);
+        self.wipe(id);
+        if !awaited {
+            self.note_readmission(id);
+        }
+    }
+
+    pub(crate) fn note_readmission(&self, id: NodeId) {
+        if let Some(node) = self.nodes().get_mut(&id) {
+            node.awaits_readmission = false;
+        }
+        self.emit(Event::Readmitted { node: id });
+    }
+
     pub(crate) fn wipe_unnoticed(&self, id: NodeId) {
         let incarnation = self.nodes().get(&id).and_then(|node| node.incarnation);
         self.lose_disk(id, incarnation.map_or(Lost::Noticed, Lost::Unnoticed));
@@ -56,6 +73,7 @@ impl AnyCluster {
         if let Some(node) = self.nodes().get_mut(&id) {
             node.has_data = false;
             node.lost = Some(lost);
+            node.awaits_readmission = true;
             node.incarnation = None;
         }
         self.emit(Event::Wiped { node: id });

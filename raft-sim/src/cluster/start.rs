@@ -243,7 +243,7 @@ impl Start {
         let life = cluster.life(id);
         let wipe = async move {
             let runs = operator.life(id) == life;
-            operator.wipe(id);
+            operator.wipe_foreign_data(id);
             runs.then(|| operator.start(id));
         };
         cluster.executor().spawn(WORLD, "operator", Box::pin(wipe));

@@ -287,7 +287,7 @@ impl Nemesis {
             self.cluster.sleep(POLL_INTERVAL).await;
         }
         self.operator().wiped.remove(&(id, as_voter));
-        self.emit(Event::Readmitted { node: id });
+        self.cluster.note_readmission(id);
     }
 
     /// Requests the next membership change that the node needs to regain its role, if there is a

@@ -237,3 +237,8 @@ fn departure_is_not_blamed_for_a_slow_snapshot() {
         subject().run(seed, &Bounds::default(), None).unwrap();
     }
 }
+
+#[test]
+fn node_that_joined_another_cluster_awaits_no_readmission() {
+    subject().run(849_819_847, &Bounds::default(), None).unwrap();
+}
