@@ -155,12 +155,15 @@ fn fill_witness() -> Option<(Cluster, SmallDisk)> {
     cluster.options.push("--witness".to_owned());
     cluster.restart_with(WITNESS, &["--init"]);
     let disk = SmallDisk::of(&mut cluster, WITNESS)?;
-    cluster.wait_until_applied();
+    // A compaction keeps 4 MiB of the log.
+    disk.remount("size=16m");
+    cluster.run(&["put", "key", "value"]).ok();
+    witness::wait_until_safe(&cluster);
     cluster.kill(2);
     let value = "x".repeat(100_000);
     let put = |key: u32| cluster.run(&["put", &key.to_string(), &value, "--timeout", "1"]).stderr;
     // These values would fill the disk several times.
-    (0..300).find(|key| put(*key).contains("the disk is full")).expect("the disk is full");
+    (0..600).find(|key| put(*key).contains("the disk is full")).expect("the disk is full");
     Some((cluster, disk))
 }
 
@@ -169,7 +172,7 @@ fn full_witness_has_room_again_after_the_dead_node_is_removed() {
     let Some((cluster, _disk)) = fill_witness() else { return };
     cluster.run(&["remove", "--id", "2"]).ok();
     let value = "x".repeat(100_000);
-    (300..400).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
+    (600..800).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
 }
 
 #[test]
@@ -181,7 +184,7 @@ fn full_witness_has_room_again_after_the_node_returns() {
     let value = "x".repeat(120_000);
     let put = |key: u32| drop(cluster.run(&["put", &key.to_string(), &value]).ok());
     thread::scope(|scope| {
-        for key in 300..340 {
+        for key in 600..640 {
             scope.spawn(move || put(key));
         }
     });

@@ -29,7 +29,7 @@ fn founded() -> Cluster {
 }
 
 #[track_caller]
-fn wait_until_safe(cluster: &Cluster) {
+pub(crate) fn wait_until_safe(cluster: &Cluster) {
     wait_until("the check passes", || cluster.run(&["status", "--check"]).code == Some(0));
 }
 

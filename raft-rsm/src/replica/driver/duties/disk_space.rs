@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Entry, Envelope, Member, Message, NodeId};
+use raft_core::{Entry, Envelope, Member, Message, NodeId, Payload};
 
 use super::NEVER;
 use super::followers::Followers;
@@ -207,9 +207,9 @@ impl DiskSpace {
         !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state, followers))
     }
 
-    /// Drops the entries for a full witness while a majority has room without it. These entries would use up the
-    /// witness's reserve, and its write would then block the compaction that frees its disk. The core sends them
-    /// again later.
+    /// Drops the commands for a full witness while a majority has room without it. They would use up the witness's
+    /// reserve, and its write would then block the compaction that frees its disk. The core sends them again later.
+    /// A configuration passes, because it tells the witness whose confirmations it needs for that compaction.
     pub(super) fn spare_full_witness(
         &self,
         messages: &mut Vec<Envelope>,
@@ -218,7 +218,7 @@ impl DiskSpace {
     ) {
         let Some(witness) = self.full_peers().find(|id| state.is_witness(*id)) else { return };
         if self.quorum_has_space(state, followers) {
-            messages.retain(|it| it.to != witness || !has_entries(&it.message));
+            messages.retain(|it| it.to != witness || !has_only_commands(&it.message));
         }
     }
 
@@ -241,8 +241,9 @@ impl DiskSpace {
     }
 }
 
-fn has_entries(message: &Message) -> bool {
-    matches!(message, Message::AppendEntries { entries, .. } if !entries.is_empty())
+fn has_only_commands(message: &Message) -> bool {
+    let Message::AppendEntries { entries, .. } = message else { return false };
+    !entries.is_empty() && entries.iter().all(|it| matches!(it.payload, Payload::Command(_)))
 }
 
 #[cfg(test)]
