@@ -90,7 +90,7 @@ impl Overload {
             }
             repeat(load, RECOVERY_WITHIN, || check_recovery(load)).await
         };
-        load.during(&self.paths, self.costs.command * 2, relieved).await?;
+        load.during(&self.paths, (self.costs.command + self.batch_share) * 2, relieved).await?;
         load.executor.set_costs(None);
         load.check_history().await
     }
