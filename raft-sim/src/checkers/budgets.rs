@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use raft_rsm::raft_core::{Configuration, Message, NodeId, Term};
+use raft_rsm::raft_core::{Configuration, LogIndex, Message, NodeId, Term};
 use raft_rsm::transport::Packet;
 use raft_rsm::{Consistency, Options};
 
@@ -67,6 +67,8 @@ pub struct BudgetsChecker {
     heartbeats: BTreeMap<(NodeId, NodeId), (Term, VecDeque<Duration>)>,
     causes: Causes,
     longest: Longest,
+    /// For each leader: its last index at each new configuration that may not be durable yet.
+    appended: BTreeMap<NodeId, Vec<LogIndex>>,
     is_healed: bool,
 }
 
@@ -112,6 +114,7 @@ impl BudgetsChecker {
             heartbeats: BTreeMap::new(),
             causes: Causes::default(),
             longest: Longest::default(),
+            appended: BTreeMap::new(),
             is_healed: false,
         }
     }
@@ -121,12 +124,21 @@ impl BudgetsChecker {
         self.longest.command_bytes.max(self.longest.configuration_bytes).saturating_add(ENTRY_BYTES)
     }
 
-    fn tail(&self, node: NodeId, tail_bytes: u64) -> Result<(), String> {
-        // The limit leaves room for two configuration entries. A leader appends such an entry even if the
-        // in-memory part of its log is full, and it can append a second one before the first is durable.
+    /// Returns for how many configuration entries the limit leaves room. A leader appends such an entry even if the
+    /// in-memory part of its log is full, and its followers can commit the entry before the leader has stored it.
+    fn configurations_in_memory(&mut self, node: NodeId, view: &View) -> u64 {
+        let durable = view.node(node).map(|it| it.stored.durable.log.last().index);
+        let appended = self.appended.entry(node).or_default();
+        appended.retain(|index| Some(*index) > durable);
+        // The event of a new configuration follows that of the longer log.
+        (appended.len() as u64 + 1).max(2)
+    }
+
+    fn tail(&mut self, node: NodeId, tail_bytes: u64, view: &View) -> Result<(), String> {
+        let count = self.configurations_in_memory(node, view);
         let configurations = match self.longest.configuration_bytes {
             0 => 0,
-            bytes => bytes.saturating_add(ENTRY_BYTES) as u64 * 2,
+            bytes => bytes.saturating_add(ENTRY_BYTES) as u64 * count,
         };
         let longest = (self.longest_bytes() as u64).saturating_add(configurations);
         let max = self.budgets.tail_bytes_max.saturating_add(longest);
@@ -258,7 +270,7 @@ impl Checker for BudgetsChecker {
         "budgets"
     }
 
-    fn observe(&mut self, now: Duration, _: &View, event: &Event) -> Result<(), String> {
+    fn observe(&mut self, now: Duration, view: &View, event: &Event) -> Result<(), String> {
         self.causes.observe(now, event);
         self.longest.observe(event);
         match event {
@@ -276,7 +288,12 @@ impl Checker for BudgetsChecker {
                 }
                 Ok(())
             }
-            Event::Progress { node, tail_bytes, .. } => self.tail(*node, *tail_bytes),
+            Event::Progress { node, tail_bytes, .. } => self.tail(*node, *tail_bytes, view),
+            Event::Configured { node, leads: Some(_), .. } => {
+                let last = view.node(*node).map(|it| it.last.index);
+                self.appended.entry(*node).or_default().extend(last);
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
@@ -305,8 +322,6 @@ impl Checker for BudgetsChecker {
 
 #[cfg(test)]
 mod tests {
-    use raft_rsm::raft_core::LogIndex;
-
     use super::super::fixtures::{
         assert_caught, check_events, check_timed_events, commits, sent, sent_bytes, started,
     };

@@ -242,3 +242,8 @@ fn departure_is_not_blamed_for_a_slow_snapshot() {
 fn node_that_joined_another_cluster_awaits_no_readmission() {
     subject().run(849_819_847, &Bounds::default(), None).unwrap();
 }
+
+#[test]
+fn leader_with_a_slow_disk_may_hold_many_configurations() {
+    subject().run(252_758_360, &Bounds::default(), None).unwrap();
+}
