@@ -247,3 +247,8 @@ fn node_that_joined_another_cluster_awaits_no_readmission() {
 fn leader_with_a_slow_disk_may_hold_many_configurations() {
     subject().run(252_758_360, &Bounds::default(), None).unwrap();
 }
+
+#[test]
+fn overloaded_queries_end_within_a_short_request_timeout() {
+    subject().run(252_759_961, &Bounds::default(), None).unwrap();
+}

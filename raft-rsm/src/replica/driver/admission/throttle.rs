@@ -23,6 +23,9 @@ use crate::replica::request::Patience;
 
 /// The longest wait of a client's request. By default, a client waits twice as long for an answer.
 const CLIENT_WAIT_MAX: Duration = Duration::from_millis(500);
+/// A client's request also waits at most for the request timeout divided by this number. With a short timeout, the
+/// machine would otherwise work on requests that time out meanwhile.
+const CLIENT_PART: u32 = 4;
 /// While the overload lasts, other requests wait for the request timeout divided by this number.
 const LASTING_PART: u32 = 8;
 /// If the answer too must come within the request timeout, it gets that time divided by this number.
@@ -55,11 +58,10 @@ impl Ticket {
     }
 
     fn wait_max(&self, request_timeout: Duration, is_lasting: bool) -> Duration {
-        let in_time = request_timeout - request_timeout / ANSWER_PART;
         match self.caller.patience {
-            Patience::Client => CLIENT_WAIT_MAX.min(in_time),
+            Patience::Client => CLIENT_WAIT_MAX.min(request_timeout / CLIENT_PART),
             Patience::Forwarded | Patience::Local if is_lasting => request_timeout / LASTING_PART,
-            Patience::Forwarded => in_time,
+            Patience::Forwarded => request_timeout - request_timeout / ANSWER_PART,
             Patience::Local => request_timeout,
         }
     }
