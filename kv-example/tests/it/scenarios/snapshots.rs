@@ -40,7 +40,8 @@ fn kv_snapshot_rpc() {
 }
 
 async fn snapshot_rpc(harness: &Harness) {
-    let client = harness.client(1);
+    // The first put with node 3 waits for up to two heartbeats and a snapshot, so the client may have to repeat it.
+    let client = harness.client_in_session(1);
     connect_only(harness, 1, [ALL[0], ALL[1]]);
     for number in 0..KEYS {
         create(&client, &number.to_string(), &number.to_string()).await;
