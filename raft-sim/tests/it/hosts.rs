@@ -74,6 +74,12 @@ fn drain_succeeds_just_after_a_full_disk() {
     assert!(counts.contains_key("drains just after a full disk"));
 }
 
+/// In this run, the subscriptions take longer after each batch than a client's command may wait.
+#[test]
+fn burst_of_a_client_fits_between_slow_subscriptions() {
+    run_groups(Setup::draw(252_761_611), |_| ()).unwrap();
+}
+
 /// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]

@@ -38,8 +38,8 @@ impl Capacity {
     }
 
     /// This time does not count for the commands. Otherwise their batches would shrink, and so pay it more often.
-    pub(crate) fn add_subscriptions(&mut self, took: Duration) {
-        self.subscriptions = self.subscriptions.max(took.as_secs_f64());
+    pub(crate) fn add_subscriptions(&mut self, seconds: f64) {
+        self.subscriptions = self.subscriptions.max(seconds);
     }
 
     /// Returns the mean time of the recent calls, or zero if there are none.

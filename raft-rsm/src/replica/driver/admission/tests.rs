@@ -107,6 +107,16 @@ fn costly_burst_meets_a_window_that_the_callers_needed() {
 }
 
 #[test]
+fn commands_that_arrive_one_by_one_open_the_window_together() {
+    let mut stand = Stand::new();
+    for _ in 0..6 {
+        stand.propose(1, Local);
+    }
+    assert_eq!(stand.apply(6, Duration::ZERO), 0);
+    assert_eq!(stand.propose(1000, Local), 14, "twice six, and two more");
+}
+
+#[test]
 fn new_sessions_neither_wait_nor_open_the_window() {
     let mut stand = Stand::new();
     for _ in 0..100 {

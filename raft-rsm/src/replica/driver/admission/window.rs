@@ -99,7 +99,12 @@ impl Window {
         // Only a flight that contains the first requests of a burst shows what they cost.
         self.flight.take_if(|flight| self.is_full && !flight.is_burst);
         let size = (backlog + granted) as u64;
-        self.flight.get_or_insert(Flight { start: progress, size, is_burst: self.is_full });
+        let flight =
+            self.flight.get_or_insert(Flight { start: progress, size, is_burst: self.is_full });
+        // Requests that arrive one by one are under way together until the first of them ends.
+        if flight.start.completed == progress.completed {
+            flight.size = size;
+        }
         granted
     }
 
