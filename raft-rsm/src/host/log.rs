@@ -386,14 +386,15 @@ impl SharedLog {
         mem::take(&mut *lock(&self.damaged))
     }
 
-    /// Returns for each host the address at which most of its voters are recorded. Reads the configurations of
-    /// at most `replicas_max` replicas, because writes wait meanwhile.
+    /// Returns for each host the address at which most of its replicas are recorded. Learners count too, because a
+    /// host that has lost its disk may have nothing else. Reads the configurations of at most `replicas_max` replicas,
+    /// because writes wait meanwhile.
     pub(crate) fn usual_addresses(&self, replicas_max: usize) -> BTreeMap<NodeId, String> {
         let index = lock(&self.index);
         let logs = index.groups.values().filter_map(|group| group.log()).take(replicas_max);
         let mut counts = BTreeMap::<_, usize>::new();
-        for voter in logs.flat_map(|log| log.state.configuration().voters()) {
-            *counts.entry((voter.id, &voter.address)).or_default() += 1;
+        for member in logs.flat_map(|log| log.state.configuration().members()) {
+            *counts.entry((member.id, &member.address)).or_default() += 1;
         }
         let mut counts = Vec::from_iter(counts);
         counts.sort_by_key(|(_, count)| *count);

@@ -80,6 +80,13 @@ fn burst_of_a_client_fits_between_slow_subscriptions() {
     run_groups(Setup::draw(252_761_611), |_| ()).unwrap();
 }
 
+/// In this run, the successor is only a learner in the one group that it shares with another host.
+#[test]
+fn replaced_machine_does_not_cut_off_a_learner() {
+    let counts = run_groups(Setup::draw(585_344_792), |_| ()).unwrap();
+    assert!(counts.contains_key("returning machine"));
+}
+
 /// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]

@@ -2,7 +2,7 @@
 //!
 //! The transport has one connection for each host id, and lets two processes with that id take turns, unless it
 //! knows the right directory. A single node finds that directory in its configuration. The configurations of
-//! groups name only replicas, but they do record the address of each voter's host. So this host asks which
+//! groups name only replicas, but they do record the address of each member's host. So this host asks which
 //! process answers at that address, and *pins* the directory of that process.
 //!
 //! Invariant: a pin without contact lasts only while its process answers. Otherwise a host that has lost its
