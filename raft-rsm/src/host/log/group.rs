@@ -202,6 +202,10 @@ impl Storage for ReplicaStorage {
     }
 
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        // The write that has failed is missing from the index, but it may have reached the disk.
+        if self.log.problem().is_some() {
+            return Err(self.log.stopped());
+        }
         self.stored()
     }
 

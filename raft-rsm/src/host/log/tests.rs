@@ -345,14 +345,16 @@ fn writes_of_many_groups_share_one_sync() {
 fn failed_sync_stops_all_groups_until_a_restart() {
     let disk = TestDisk::new(0);
     let host = Host::open(&disk).unwrap();
-    let [one, two] = [1, 2].map(|group| host.create(GroupId(group)));
+    let [one, two, starting] = [1, 2, 3].map(|group| host.create(GroupId(group)));
     disk.fail("sync", ErrorKind::StorageFull);
     for group in [one, two] {
         let error = host.run(group.write(write_of(2, b"command"))).unwrap_err().to_string();
         assert!(error.contains("cannot sync") && error.contains("restart the host"), "{error}");
     }
     assert!(block_on(host.log.failure()).is_some());
-    drop(host);
+    let error = host.run(starting.load()).unwrap_err().to_string();
+    assert!(error.contains("restart the host"), "{error}");
+    drop((host, starting));
     disk.kill();
     let seen = Host::open(&disk).unwrap().views();
     disk.crash();
