@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use raft_rsm::raft_core::{Configuration, EntryId, LogIndex, NodeId, SnapshotMeta, Term};
-use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 use raft_rsm::{ClusterId, Storage};
 use test_support::assert_contains;
@@ -75,7 +74,7 @@ fn directory_sync_fails_where_there_is_none() {
     use raft_rsm::storage::fs::FileSystem;
     let proc = Path::new("/proc");
     assert!(std::fs::File::open(proc).unwrap().sync_all().is_err());
-    let error = StdFileSystem.sync_dir(proc).unwrap_err();
+    let error = raft_rsm::storage::fs::StdFileSystem.sync_dir(proc).unwrap_err();
     assert_contains(&error.to_string(), &["network file systems", "on a local disk"]);
 }
 

@@ -6,7 +6,7 @@ use std::{fs, io};
 use raft_rsm::transport::Tls;
 use raft_rsm::{NodeId, block_on};
 
-use super::authority::{Authority, certificate, generate_key, numbered};
+use super::authority::{Authority, generate_key, numbered};
 use super::secured::Secured;
 use crate::sockets::Sockets;
 
@@ -71,7 +71,7 @@ fn open_succeeds_while_files_are_replaced() {
 
     let site = Secured::new(Sockets::Std, 0, 1);
     let dir = site.folder("read");
-    site.authority.issue(&dir, &certificate("raft://test/read"));
+    site.authority.issue(&dir, &super::authority::certificate("raft://test/read"));
     let key = dir.join("tls.key");
     let new_key = dir.join("new.key");
     fs::rename(&key, &new_key).unwrap();
