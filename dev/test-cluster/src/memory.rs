@@ -251,10 +251,15 @@ impl MemoryCluster {
         self.replicas.keys().copied().filter(|other| *other != id).collect()
     }
 
-    /// Waits until every running replica has this value.
+    /// Waits until every running replica has this value, and its status counts the commands that led to it.
     pub fn all_show(&self, value: u64) {
         for id in self.replicas.keys() {
-            self.eventually("the value", || self.seen(*id).value == value);
+            self.eventually("the value", || {
+                let seen = self.seen(*id);
+                let applied = self.status(*id).applied;
+                seen.value == value
+                    && seen.contexts.last().is_none_or(|(index, _)| *index <= applied)
+            });
         }
     }
 

@@ -69,7 +69,8 @@ fn follower_that_diverges_from_the_majority_stops(runtime: On) {
 
     let (index, agreed) = diverges(&cluster, victim);
     assert_eq!(index.0 % CHECK_ENTRIES, 0);
-    assert!(index > right && agreed.is_none_or(|agreed| agreed <= right), "{agreed:?}, {index}");
+    assert!(index > right, "{index}, {right}");
+    assert!(agreed.is_none_or(|agreed| agreed <= right), "{agreed:?}, {right}");
     for id in [leader, cluster.others(leader)[1]] {
         cluster.eventually("report", || cluster.status(id).diverged.is_some());
         assert_eq!(cluster.status(id).diverged.map(|found| found.peer), Some(victim));
