@@ -5,11 +5,13 @@
 //! | `kind.rs` | the kinds of sites, and a macro that runs a test on each kind |
 //! | `limits.rs` | time limits that no slow machine reaches |
 //! | `setup.rs` | the settings of a site; it is not generic, so it is compiled only once |
+//! | `stable.rs` | founds a cluster in which no election timeout ends |
 //! | `waits.rs` | waits for the states of replicas |
 
 mod kind;
 mod limits;
 mod setup;
+mod stable;
 mod waits;
 
 use std::collections::BTreeMap;
@@ -210,23 +212,6 @@ impl<M: StateMachine> Site<M> {
             self.setup.group_hosts = ids.to_vec();
             ids.iter().for_each(|id| self.find_replica(*id));
         }
-        self.wait_for_voters(ids);
-    }
-
-    /// Like [`Site::found`], but afterwards no election timeout ends, however slow the machine is. So the leader
-    /// changes only if it hands over. The test must keep a majority running, and must stop the leader only while
-    /// another voter can succeed it.
-    pub fn found_stable(&mut self, ids: &[u64]) {
-        let [first, second, ..] = *ids else { return self.found(ids) };
-        // Only the first replica campaigns. It then hands over, so that it can restart with a long timeout too.
-        self.setup.elections = Elections::OnlyBy(first);
-        self.found(ids);
-        eventually("the transfer", || {
-            let _ = block_on(self.leader().transfer_leadership(Some(NodeId(second))));
-            self.nodes[&second].leadership()
-        });
-        self.setup.elections = Elections::Never;
-        self.restart(first);
         self.wait_for_voters(ids);
     }
 

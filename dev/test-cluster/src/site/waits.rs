@@ -85,7 +85,7 @@ impl<M: StateMachine> Site<M> {
         self.nodes.keys().copied().collect()
     }
 
-    fn replicas(&self, ids: &[u64]) -> Vec<Raft<()>> {
+    pub(super) fn replicas(&self, ids: &[u64]) -> Vec<Raft<()>> {
         ids.iter().map(|id| self.nodes[id].erased()).collect()
     }
 }

@@ -35,7 +35,7 @@ fn for_each_trap(places: &[Place], test: fn(Trap)) {
     }
 }
 
-/// Returns a stopped site in which the plug-ins of the node `faulty` have the trap. Only node 1 can lead.
+/// Returns a stopped site in which the plug-ins of the node `faulty` have the trap.
 fn site_with(count: u64, faulty: u64, trap: &Trap) -> Site<Engine> {
     let trap = trap.clone();
     let trap_of = move |id| if id == faulty { trap.clone() } else { Trap::harmless() };
@@ -43,7 +43,6 @@ fn site_with(count: u64, faulty: u64, trap: &Trap) -> Site<Engine> {
     let mut site = Site::stopped(Kind::Files, 1, move |id| Engine::new(of_engine(id)));
     let plug_in = on_pipes(&Pipes::default());
     site.set_list(members(count))
-        .set_elections(Elections::OnlyBy(1))
         .set_serve_options(move |id, options| plug_in(id, options).own_storage(trap_of(id)))
         .set_options(|options| {
             options.core.limits.kept_entries_max = 0;
@@ -89,7 +88,7 @@ fn failure_in_a_snapshot_transfer_has_its_text() {
     for_each_trap(&[View, Restorer, CreateSnapshot], |trap| {
         let faulty = if trap.place == View { 1 } else { 3 };
         let mut site = site_with(3, faulty, &trap);
-        site.found(&[1, 2, 3]);
+        site.found_stable(&[2, 1, 3]);
         // A follower uses its restorer only once the versions are in force.
         site.wait_for(&[1, 2, 3], |status| status.version > 0 && status.library_version > 0);
         site.stop(3);
@@ -163,8 +162,9 @@ fn failed_calls_of_a_follower_are_logged() {
     site.set_options(|options| options.request_timeout = Duration::from_secs(1));
     (2..=3).for_each(|id| site.begin(id, Begin::Anew));
     wait_until("a warning", || {
-        assert!(block_on(site.nodes[&3].forwarding().propose(1)).is_err());
-        has_line(&["WARN", "cannot forward a proposal", "it does not run"])
+        // After a slow write, node 2 hands over.
+        let has_failed = block_on(site.follower().forwarding().propose(1)).is_err();
+        has_failed && has_line(&["WARN", "cannot forward a proposal", "it does not run"])
     });
 }
 
