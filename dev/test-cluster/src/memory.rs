@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::{Either, join_all, select};
 use raft_rsm::raft_core::{Configuration, Incarnation, NodeId, Role};
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::memory::{Faults, MemoryNetwork, MemoryOptions};
-use raft_rsm::{Client, ClientOptions, Options, ProposeError, Raft, Runtime, Status};
+use raft_rsm::{Client, ClientOptions, Consistency, Options, ProposeError, Raft, Runtime, Status};
 use test_support::TIME_LIMIT;
 
 use crate::simulated::block_on;
@@ -251,7 +252,7 @@ impl MemoryCluster {
         self.replicas.keys().copied().filter(|other| *other != id).collect()
     }
 
-    /// Waits until every running replica has this value, and its status counts the commands that led to it.
+    /// Waits until every running replica has this value, and its status counts the commands that its machine has applied.
     pub fn all_show(&self, value: u64) {
         for id in self.replicas.keys() {
             self.eventually("the value", || {
@@ -288,6 +289,21 @@ impl MemoryCluster {
     /// milliseconds.
     pub fn as_time_flies<T>(&self, future: impl Future<Output = T>) -> T {
         self.clock.in_steps_of(HEARTBEAT_INTERVAL, future)
+    }
+
+    /// Like [`MemoryCluster::as_time_flies`], for requests at node `id`. The clock is put ahead only after the node has
+    /// taken them. Otherwise the node could lose its leader or its leadership first.
+    pub fn once_taken_by<T>(&self, id: NodeId, requests: impl Future<Output = T>) -> T {
+        let mut requests = std::pin::pin!(requests);
+        requests.as_mut().now_or_never().unwrap_or_else(|| {
+            self.takes_its_inputs(id);
+            self.as_time_flies(requests)
+        })
+    }
+
+    /// Waits until node `id` has taken all requests and packets that have reached it so far.
+    pub fn takes_its_inputs(&self, id: NodeId) {
+        self.block_on(self.raft(id).query_with((), Consistency::Stale)).expect("answered");
     }
 
     /// Waits until node `id` knows no leader. A leader without a quorum steps down and reaches this

@@ -61,8 +61,10 @@ fn rsm_leader_partition_minority_commands_fail(runtime: On) {
     let old = cluster.leader();
     assert_eq!(cluster.block_on(cluster.raft(old).propose(Command::Inc)), Ok(1));
     cluster.network.isolate(old);
+    let before = cluster.status(old).last;
     let callers: Vec<_> =
         (0..100).map(|_| cluster.propose_in_background(old, Command::Dec)).collect();
+    cluster.eventually("an entry", || cluster.status(old).last > before);
     let new = cluster.leader_of(&cluster.others(old));
     assert_eq!(cluster.block_on(cluster.raft(new).propose(Command::Inc)), Ok(2));
     cluster.network.heal();

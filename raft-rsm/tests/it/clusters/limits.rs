@@ -86,12 +86,9 @@ fn queries_over_the_limit_do_not_block_proposals(runtime: On) {
         assert_eq!(refused, Err(QueryError::Busy));
     }
     // The state machine is busy with a query, but new entries are still committed.
+    let last = cluster.status(leader).last.index;
     let proposed = cluster.propose_in_background(leader, Command::Inc);
-    let commit = cluster.status(leader).commit;
-    cluster.eventually("commitment", || {
-        cluster.status(leader).last.index == cluster.status(leader).commit
-            && cluster.status(leader).commit >= commit
-    });
+    cluster.eventually("commitment", || cluster.status(leader).commit > last);
     probe.release();
     let rest: Vec<_> = cluster.block_on(asked.collect());
     assert!(rest.iter().all(Result::is_ok), "{rest:?}");

@@ -116,7 +116,10 @@ fn learner_does_not_count_until_it_is_promoted(runtime: On) {
     cluster.all_show(4);
     // Two voters have a quorum of two, so the leader alone cannot commit any more.
     let _disk = cluster.crash(FOUR);
-    let error = cluster.as_time_flies(cluster.raft(leader).propose(Command::Inc)).unwrap_err();
+    let before = cluster.status(leader).last;
+    let caller = cluster.propose_in_background(leader, Command::Inc);
+    cluster.eventually("its entry", || cluster.status(leader).last > before);
+    let error = cluster.as_time_flies(caller).expect("answered").unwrap_err();
     assert!(error.may_take_effect(), "{error}");
 }
 
@@ -151,7 +154,7 @@ fn leader_that_removes_itself_transfers_leadership(runtime: On) {
     let took = cluster.runtime.now().saturating_sub(asked_at);
     assert!(took < LONG_ELECTION_TIMEOUT, "they waited for an election timeout: {took:?}");
     cluster.block_on(cluster.raft(new).propose(Command::Inc)).expect("applied");
-    assert!(cluster.status(old).leader != Some(old));
+    cluster.eventually("its retirement", || cluster.status(old).leader != Some(old));
 }
 
 fn all_three_nodes_are_replaced_under_load(runtime: On) {
@@ -383,6 +386,9 @@ fn silent_node_is_not_reported_as_added(runtime: On) {
     let leader = cluster.leader();
     let id = cluster.others(leader)[0];
     let _disk = cluster.crash(id);
+    // The node's last packet must not arrive after the request.
+    cluster.network.isolate(id);
+    cluster.takes_its_inputs(leader);
     let configuration = cluster.status(leader).configuration;
     let raft = cluster.raft(leader);
     let adds = MembershipChange::AddVoter(Member::new(id, ""));
