@@ -2,7 +2,7 @@
 //!
 //! The first leader needs a short timeout to be elected. It hands over, and then restarts with a long timeout. On a
 //! slow machine, its timeout may end before that restart. It can then depose its successor, although its own log is
-//! too short to win. In this case, the replica with the longest log gets the short timeout instead.
+//! too old to win. In this case, the replica with the most up-to-date log gets the short timeout instead.
 
 use futures::FutureExt;
 use raft_rsm::{NodeId, Raft, Role, StateMachine, Status, block_on};
@@ -17,13 +17,16 @@ impl<M: StateMachine> Site<M> {
     pub fn found_stable(&mut self, ids: &[u64]) {
         let [mut candidate, second, ..] = *ids else { return self.found(ids) };
         self.set_elections(Elections::OnlyBy(candidate)).found(ids);
-        loop {
+        wait_until("a leader without a short timeout", || {
             hand_over(&self.nodes[&candidate].erased(), &self.replicas(ids), NodeId(second));
             self.set_elections(Elections::Never).restart(candidate);
-            let Some(next) = next_candidate(&self.replicas(ids)) else { break };
+            let Some(next) = next_candidate(&self.replicas(ids)) else { return true };
             candidate = next.0;
             self.set_elections(Elections::OnlyBy(candidate)).restart(candidate);
-        }
+            false
+        });
+        // A transfer sends its request only once, so the restarted replica must be connected.
+        self.wait_for_voters(ids);
         eventually("the transfer", || {
             let _ = block_on(self.leader().transfer_leadership(Some(NodeId(second))));
             self.nodes[&second].leadership()
@@ -32,7 +35,7 @@ impl<M: StateMachine> Site<M> {
     }
 }
 
-/// Returns when another replica leads, or has a longer log than the candidate.
+/// Requests transfers until another replica leads, or has a more up-to-date log than the candidate.
 fn hand_over(candidate: &Raft<()>, replicas: &[Raft<()>], preferred: NodeId) {
     let id = candidate.status().id;
     let successor = (preferred != id).then_some(preferred);
@@ -44,7 +47,7 @@ fn hand_over(candidate: &Raft<()>, replicas: &[Raft<()>], preferred: NodeId) {
     });
 }
 
-/// Returns the replica with the longest log, unless the latest term has a leader.
+/// Returns the replica with the most up-to-date log, unless the latest term has a leader.
 fn next_candidate(replicas: &[Raft<()>]) -> Option<NodeId> {
     // At its restart, a leader of an earlier term would wait in vain for a successor.
     let statuses = eventually("the end of earlier terms", || {

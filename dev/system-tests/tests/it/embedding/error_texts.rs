@@ -162,7 +162,7 @@ fn failed_calls_of_a_follower_are_logged() {
     site.set_options(|options| options.request_timeout = Duration::from_secs(1));
     (2..=3).for_each(|id| site.begin(id, Begin::Anew));
     wait_until("a warning", || {
-        // After a slow write, node 2 hands over.
+        // Node 2 hands over after a slow write, so either node can be the follower.
         let has_failed = block_on(site.follower().forwarding().propose(1)).is_err();
         has_failed && has_line(&["WARN", "cannot forward a proposal", "it does not run"])
     });
