@@ -170,7 +170,10 @@ fn fill_witness() -> Option<(Cluster, SmallDisk)> {
 #[test]
 fn full_witness_has_room_again_after_the_dead_node_is_removed() {
     let Some((cluster, _disk)) = fill_witness() else { return };
-    cluster.run(&["remove", "--id", "2"]).ok();
+    // An election leaves the removal in doubt.
+    wait_until("the removal", || {
+        cluster.run(&["remove", "--id", "2"]).code == Some(0) || cluster.voters() == [1, 3]
+    });
     let value = "x".repeat(100_000);
     (600..800).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
 }

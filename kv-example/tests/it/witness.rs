@@ -3,11 +3,11 @@
 use std::fs;
 
 use serde_json::Value;
-use test_support::{Ran, assert_contains, http, wait_until};
+use test_support::{Ran, assert_contains, eventually, http, wait_until};
 
 use crate::bad_input::files;
 use crate::load::Load;
-use crate::process::{Cluster, PROGRAM, run};
+use crate::process::{Cluster, NO_ELECTION, PROGRAM, led_by_first, run};
 
 pub(crate) const WITNESS: usize = 3;
 
@@ -130,7 +130,9 @@ fn witness_is_named_and_is_no_source_of_a_state() {
     assert_contains(&cluster.run(&["members"]).ok().text(), &["voter, witness"]);
     let get = |path| http::get(cluster.http(WITNESS), path);
     assert_contains(&get("/metrics").is(200).text(), &["\nraft_witness 1\n"]);
-    get("/readyz").fails(503, "witness");
+    // During an election, the probe names the missing leader first.
+    let probe = || Some(get("/readyz")).filter(|it| !it.text().contains("no-leader"));
+    eventually("a leader", probe).fails(503, "witness");
     get("/healthz").is(200);
 
     // A client that knows only the witness finds the others.
@@ -159,7 +161,7 @@ fn witness_is_named_and_is_no_source_of_a_state() {
 
 #[test]
 fn witness_is_added_and_removed_but_never_doubled_or_left_alone() {
-    let mut cluster = Cluster::new(PROGRAM, 2, &OPTIONS).init();
+    let mut cluster = led_by_first(2, NO_ELECTION, &OPTIONS);
     cluster.run(&["put", "k", &"v".repeat(100_000)]).ok();
     cluster.run(&["snapshot"]).ok();
     let [first, second] = [3, 4].map(|id| {

@@ -212,9 +212,10 @@ fn accepts_one_change(mut cluster: Supervisor) {
     let option = format!(" --accept-change {}", rest.split(' ').next().unwrap());
     (1..=cluster.nodes.len()).for_each(|id| cluster.deploy(id, true, &option));
     cluster.wait_for_total(0);
-    cluster.wait_until_safe();
-    let verdict = cluster.site.raftctl("status --check").run();
-    assert!(verdict.text().contains("node 1 does not compare them"), "{verdict:?}");
+    cluster.supervise_until("the verdict", |it| {
+        let verdict = it.site.raftctl("status --check").run();
+        verdict.code == Some(0) && verdict.text().contains("node 1 does not compare them")
+    });
 }
 
 #[test]

@@ -40,7 +40,8 @@ fn third_returns(site: &mut ProcessCluster, options: &str) {
         operate(site, 3, "add --id 3 --json");
     }
     assert_eq!(site.service(&format!("query Total --cluster {}", site.address(3))).json(), 5);
-    operate(site, 3, "transfer --to 3 --json");
+    let transfer = format!("transfer --to 3 --cluster {}", site.first_members(3));
+    wait_until("node 3 leads", || site.service(&transfer).run().code == Some(0));
     site.terminate(3);
 }
 

@@ -1,6 +1,6 @@
 //! The recipe "Join through one member".
 
-use test_support::ProcessCluster;
+use test_support::{ProcessCluster, wait_until};
 
 use super::code_of;
 use crate::processes::{ELECTION_TIMEOUT, Programs, Run, ready_line};
@@ -33,7 +33,8 @@ fn joined_while_led_by(leader: usize) -> ProcessCluster {
     let list = format!("--cluster {}", site.first_members(3));
     site.launch_ready(&[1, 2, 3], &format!("--auto {list}"));
     site.service(&format!("propose 5 --idempotency-key k {list}")).json();
-    site.service(&format!("transfer --to {leader} --json {list}")).json();
+    let transfer = format!("transfer --to {leader} {list}");
+    wait_until("the node leads", || site.service(&transfer).run().code == Some(0));
     launch_new_node(&mut site);
     site.node(4).logs(&["waits for a "]);
     command_of_page(&site, 1).run().ok();
