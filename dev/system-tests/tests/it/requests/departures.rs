@@ -15,11 +15,11 @@ use crate::hosts::Sum;
 
 /// The commands have no names, so the nodes cannot repeat one whose outcome is in doubt.
 fn leaves_nothing_in_doubt(kind: Kind, depart: Departure) {
-    // The long form has 100 departures. They overlap, because a new cluster waits for its first election.
-    // But the tests take turns, because all their clusters together would overload two cores.
+    // The long form has 100 departures. A few overlap, because a new cluster waits for its first election.
+    // More busy clusters would starve the other tests on two cores, so these tests also take turns.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = is_long().then(|| TURN.lock());
-    let (clusters, rounds) = short_or_long((1, 1), (20, 5));
+    let (clusters, rounds) = short_or_long((1, 1), (4, 25));
     thread::scope(|scope| {
         for _ in 0..clusters {
             scope.spawn(move || (0..rounds).for_each(|_| depart_once(kind, depart)));
