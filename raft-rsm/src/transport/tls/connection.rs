@@ -171,11 +171,13 @@ impl Cipher for TlsConnection {
         if self.invalid.is_none() {
             let expired_for = UnixTime::now().as_secs().checked_sub(self.expires_at_seconds + 1);
             let replaced_for = self.credentials.replaced_at.get().map(Instant::elapsed);
-            if let Some(passed) = expired_for.map(Duration::from_secs).max(replaced_for)
-                && let Err(denial) = self.verify()
-            {
-                self.tls.report(&denial, None);
-                self.invalid = Some((denial, Instant::now() + GRACE.saturating_sub(passed)));
+            if let Some(passed) = expired_for.map(Duration::from_secs).max(replaced_for) {
+                // A slow verification or log must not extend the grace period.
+                let ends_at = Instant::now() + GRACE.saturating_sub(passed);
+                if let Err(denial) = self.verify() {
+                    self.tls.report(&denial, None);
+                    self.invalid = Some((denial, ends_at));
+                }
             }
         }
         match &self.invalid {
