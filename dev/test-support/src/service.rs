@@ -153,7 +153,27 @@ impl ServiceCluster {
     /// Adds a node to the cluster, with the command `add`.
     #[track_caller]
     pub fn add(&self, id: usize, address: &str) {
-        self.run(&["add", "--id", &id.to_string(), "--address", address]).ok();
+        self.change_members(&["add", "--id", &id.to_string(), "--address", address]).0.ok();
+    }
+
+    /// Removes a member, with the command `remove`.
+    #[track_caller]
+    pub fn remove(&self, id: usize) {
+        let (ran, is_repeated) = self.change_members(&["remove", "--id", &id.to_string()]);
+        if !(is_repeated && ran.stderr.contains("is no member")) {
+            ran.ok();
+        }
+    }
+
+    /// Runs a command until no election leaves its outcome in doubt. Also returns whether it was repeated.
+    #[track_caller]
+    fn change_members(&self, args: &[&str]) -> (Ran, bool) {
+        let mut attempts = 0;
+        let ran = eventually("the outcome of the change", || {
+            attempts += 1;
+            Some(self.run(args)).filter(|ran| !ran.stderr.contains("the node lost leadership"))
+        });
+        (ran, attempts > 1)
     }
 
     /// Returns the members in the output of `members --json`, once a leader answers.

@@ -50,7 +50,7 @@ fn nodes_with_different_lists_found_no_cluster() {
 #[test]
 fn removed_node_stays_out_after_a_wipe() {
     let mut nodes = Nodes::founded(3);
-    nodes.run(&["remove", "--id", "3"]).ok();
+    nodes.remove(3);
     nodes.wipe(3);
     nodes.start(3);
     nodes.assert_waits_for(3, &["has no node 3"]);

@@ -231,7 +231,7 @@ fn backup_warns_of_outdated_removed_or_lone_node() {
     cluster.kill(3);
     cluster.run(&["put", "key", "second"]).ok();
     wait_until("a warning", || warnings(&cluster, 3).contains("is outdated"));
-    cluster.run(&["remove", "--id", "3"]).ok();
+    cluster.remove(3);
     wait_until("a warning", || warnings(&cluster, 3).contains("not a member"));
     (1..=2).for_each(|id| cluster.kill(id));
     assert!(warnings(&cluster, 1).contains("no leader of its cluster answers"));

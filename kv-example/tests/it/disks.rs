@@ -118,7 +118,7 @@ fn cluster_serves_what_it_can_while_disks_fill_up() {
         eventually("a node with room leads", || Some(cluster.leader()).filter(|id| *id != first));
     // These writes use up the disk space that the first leader has reserved.
     let value = "x".repeat(100_000);
-    (0..20).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
+    (0..20).for_each(|key| write(&cluster, key, &value));
     let warning = format!("the disk of node {first} is full");
     wait_until(&warning, || cluster.run(&["status"]).stderr.contains(&warning));
 
@@ -167,15 +167,22 @@ fn fill_witness() -> Option<(Cluster, SmallDisk)> {
     Some((cluster, disk))
 }
 
+/// Writes a key. If an election leaves the outcome in doubt, a read must find the value.
+fn write(cluster: &Cluster, key: u32, value: &str) {
+    let put = cluster.run(&["put", &key.to_string(), value]);
+    if put.stderr.contains("may have been written") {
+        assert_eq!(cluster.run(&["get", &key.to_string()]).ok().text().trim_end(), value);
+    } else {
+        put.ok();
+    }
+}
+
 #[test]
 fn full_witness_has_room_again_after_the_dead_node_is_removed() {
     let Some((cluster, _disk)) = fill_witness() else { return };
-    // An election leaves the removal in doubt.
-    wait_until("the removal", || {
-        cluster.run(&["remove", "--id", "2"]).code == Some(0) || cluster.voters() == [1, 3]
-    });
+    cluster.remove(2);
     let value = "x".repeat(100_000);
-    (600..800).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
+    (600..800).for_each(|key| write(&cluster, key, &value));
 }
 
 #[test]
@@ -185,7 +192,7 @@ fn full_witness_has_room_again_after_the_node_returns() {
     cluster.restart(2);
     // These values exceed the witness's reserve, and arrive before it has compacted its log.
     let value = "x".repeat(120_000);
-    let put = |key: u32| drop(cluster.run(&["put", &key.to_string(), &value]).ok());
+    let put = |key| write(&cluster, key, &value);
     thread::scope(|scope| {
         for key in 600..640 {
             scope.spawn(move || put(key));
@@ -231,7 +238,7 @@ fn repair_on_a_full_disk_waits_for_room() {
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
     // The log becomes too long for a copy in the reserve.
     let value = "x".repeat(100_000);
-    (0..6).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
+    (0..6).for_each(|key| write(&cluster, key, &value));
     cluster.run(&["put", "key", "acknowledged"]).ok();
     cluster.kill(1);
     damage(&cluster, 1, "log", "acknowledged");

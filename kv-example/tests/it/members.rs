@@ -37,7 +37,7 @@ fn machines_are_replaced_under_load() {
             format!("{id}={address}")
         };
         let shrink = |cluster: &mut Cluster, id: usize| {
-            cluster.run(&["remove", "--id", &id.to_string()]).ok();
+            cluster.remove(id);
             // A client may know only the removed node, and learns the addresses of the others from
             // it. So kill that node only after the clients have made more writes.
             load.goes_on();

@@ -64,10 +64,10 @@ fn commands_keep_two_clusters_apart() {
 fn status_warns_of_two_clusters_with_one_id() {
     let mut first = start_cluster(3, &[]);
     first.run(&["put", "k", "first"]).ok();
-    first.run(&["remove", "--id", "1"]).ok();
+    first.remove(1);
     let address = first.join(4, "--join");
     first.add(4, &address);
-    first.run(&["remove", "--id", "2"]).ok();
+    first.remove(2);
     // Nodes 1 and 2 bootstrap a second cluster from the same list, so it gets the same cluster id.
     // Node 3 must be down meanwhile, so that they cannot reach it.
     first.kill(3);

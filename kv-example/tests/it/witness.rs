@@ -171,9 +171,9 @@ fn witness_is_added_and_removed_but_never_doubled_or_left_alone() {
     });
     cluster.add(3, &first);
     cluster.run(&["add", "--id", "4", "--address", &second]).fails(1, &["both witnesses"]);
-    cluster.run(&["remove", "--id", "3"]).ok();
+    cluster.remove(3);
     cluster.add(4, &second);
-    cluster.run(&["remove", "--id", "2"]).ok();
+    cluster.remove(2);
     cluster.run(&["remove", "--id", "1"]).fails(1, &["would be the only voter"]);
     cluster.run(&["get", "k"]).ok();
     assert_eq!(cluster.voters(), [1, 4]);

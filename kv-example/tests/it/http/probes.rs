@@ -26,7 +26,7 @@ fn http_status_equals_command_line_status() {
 fn removed_node_shows_its_removal() {
     let cluster = cluster(3, &[]);
     leader(&cluster);
-    cluster.run(&["remove", "--id", "3"]).ok();
+    cluster.remove(3);
     wait_until("node 3 knows that it was removed", || cluster.status()[2]["removed"] == true);
     get(cluster.http(3), "/readyz").fails(503, "removed");
     // Over the network, the removal shows only while the node hears no leader. A last heartbeat may still arrive.
