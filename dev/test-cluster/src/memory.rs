@@ -293,16 +293,16 @@ impl MemoryCluster {
 
     /// Like [`MemoryCluster::as_time_flies`], for requests at node `id`. The clock is put ahead only after the node has
     /// taken them. Otherwise the node could lose its leader or its leadership first.
-    pub fn once_taken_by<T>(&self, id: NodeId, requests: impl Future<Output = T>) -> T {
+    pub fn as_time_flies_at<T>(&self, id: NodeId, requests: impl Future<Output = T>) -> T {
         let mut requests = std::pin::pin!(requests);
         requests.as_mut().now_or_never().unwrap_or_else(|| {
-            self.takes_its_inputs(id);
+            self.drain_inputs(id);
             self.as_time_flies(requests)
         })
     }
 
     /// Waits until node `id` has taken all requests and packets that have reached it so far.
-    pub fn takes_its_inputs(&self, id: NodeId) {
+    pub fn drain_inputs(&self, id: NodeId) {
         self.block_on(self.raft(id).query_with((), Consistency::Stale)).expect("answered");
     }
 

@@ -160,18 +160,19 @@ impl ServiceCluster {
     #[track_caller]
     pub fn remove(&self, id: usize) {
         let (ran, is_repeated) = self.change_members(&["remove", "--id", &id.to_string()]);
-        if !(is_repeated && ran.stderr.contains("is no member")) {
+        // If the first attempt has removed the node, the next is refused.
+        if !(is_repeated && self.member(id).is_null()) {
             ran.ok();
         }
     }
 
-    /// Runs a command until no election leaves its outcome in doubt. Also returns whether it was repeated.
+    /// Runs a command until it succeeds or is refused. Also returns whether it was repeated, as after an election.
     #[track_caller]
     fn change_members(&self, args: &[&str]) -> (Ran, bool) {
         let mut attempts = 0;
         let ran = eventually("the outcome of the change", || {
             attempts += 1;
-            Some(self.run(args)).filter(|ran| !ran.stderr.contains("the node lost leadership"))
+            Some(self.run(args)).filter(|ran| ran.code != Some(2))
         });
         (ran, attempts > 1)
     }

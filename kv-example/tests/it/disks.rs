@@ -167,11 +167,12 @@ fn fill_witness() -> Option<(Cluster, SmallDisk)> {
     Some((cluster, disk))
 }
 
-/// Writes a key. If an election leaves the outcome in doubt, a read must find the value.
+/// Writes a key. After an election, the put may be refused because its first attempt has written the value.
 fn write(cluster: &Cluster, key: u32, value: &str) {
     let put = cluster.run(&["put", &key.to_string(), value]);
-    if put.stderr.contains("may have been written") {
-        assert_eq!(cluster.run(&["get", &key.to_string()]).ok().text().trim_end(), value);
+    if put.code == Some(1) {
+        let read = cluster.run(&["get", &key.to_string()]);
+        assert!(read.text().trim_end() == value, "{}{}", put.stderr, read.stderr);
     } else {
         put.ok();
     }

@@ -388,7 +388,7 @@ fn silent_node_is_not_reported_as_added(runtime: On) {
     let _disk = cluster.crash(id);
     // The node's last packet must not arrive after the request.
     cluster.network.isolate(id);
-    cluster.takes_its_inputs(leader);
+    cluster.drain_inputs(leader);
     let configuration = cluster.status(leader).configuration;
     let raft = cluster.raft(leader);
     let adds = MembershipChange::AddVoter(Member::new(id, ""));

@@ -78,7 +78,7 @@ fn isolated_follower_answers_no_linearizable_query(runtime: On) {
     cluster.network.isolate(follower);
     // The first query is asked while the follower still knows the leader, and the second one after
     // it has lost the leader.
-    let early = cluster.once_taken_by(follower, cluster.raft(follower).query(()));
+    let early = cluster.as_time_flies_at(follower, cluster.raft(follower).query(()));
     assert_matches!(early, Err(QueryError::TimedOut | QueryError::Superseded));
     cluster.loses_its_leader(follower);
     let late = cluster.block_on(cluster.raft(follower).query(()));
@@ -97,7 +97,7 @@ fn pending_queries_fail_when_the_leader_steps_down(runtime: On) {
         let consistency = ALL[n % 2];
         cluster.raft(old).query_with((), consistency)
     });
-    for answer in cluster.once_taken_by(old, join_all(asked)) {
+    for answer in cluster.as_time_flies_at(old, join_all(asked)) {
         assert_eq!(answer, Err(QueryError::Superseded));
     }
 }
@@ -229,7 +229,7 @@ fn lease_query_without_a_lease_is_linearizable(runtime: On) {
     }
     cluster.network.isolate(leader);
     let query = cluster.raft(leader).query_with((), Consistency::Lease);
-    assert_eq!(cluster.once_taken_by(leader, query), Err(QueryError::Superseded));
+    assert_eq!(cluster.as_time_flies_at(leader, query), Err(QueryError::Superseded));
 }
 
 fn isolated_node_answers_stale_queries(runtime: On) {

@@ -155,7 +155,7 @@ fn leader_without_a_successor_shuts_down_at_once(runtime: On) {
         }
         // Their last packets must not arrive after the jump of the clock.
         cluster.network.isolate(leader);
-        cluster.takes_its_inputs(leader);
+        cluster.drain_inputs(leader);
         // After this time, the leader considers the crashed nodes dead.
         cluster.put_ahead(LONG_ELECTION_TIMEOUT + Duration::from_secs(1));
         without_an_election_timeout(&cluster, || cluster.block_on(cluster.raft(leader).shutdown()));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_rsm::raft_core::Member;
 use raft_rsm::transport::TransportFactory;
-use raft_rsm::{Begin, Client, NodeId, block_on};
+use raft_rsm::{Begin, Client, NodeId, Role, block_on};
 use test_cluster::{Elections, Kind, Site, patient_client};
 use test_support::{assert_contains, wait_until};
 
@@ -163,8 +163,12 @@ fn failed_calls_of_a_follower_are_logged() {
     (2..=3).for_each(|id| site.begin(id, Begin::Anew));
     wait_until("a warning", || {
         // Node 2 hands over after a slow write, so either node can be the follower.
-        let has_failed = block_on(site.follower().forwarding().propose(1)).is_err();
-        has_failed && has_line(&["WARN", "cannot forward a proposal", "it does not run"])
+        let node = site.follower();
+        let before = node.status();
+        let has_failed = block_on(node.forwarding().propose(1)).is_err();
+        let may_have_led = before.role != Role::Follower || node.status().term > before.term;
+        assert!(has_failed || may_have_led);
+        has_line(&["WARN", "cannot forward a proposal", "it does not run"])
     });
 }
 
