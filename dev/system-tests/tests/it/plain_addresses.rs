@@ -72,9 +72,10 @@ fn listening(site: &Site) -> Vec<String> {
     site.nodes.values().map(|raft| raft.local_address().unwrap().to_string()).collect()
 }
 
+/// A client waits at most one second for some answers, whatever its options say. So its clock must leave out stalls.
 fn options(list: &str) -> ConnectOptions {
     let list: Addresses = list.parse().unwrap();
-    connect_options(list)
+    connect_options(list).runtime(Arc::new(Ahead::new(Arc::new(ThreadRuntime::new()))))
 }
 
 fn client(list: &str) -> Client<Counter> {
@@ -153,8 +154,7 @@ fn node_of_another_cluster_at_plain_address_is_not_used() {
 #[test]
 fn error_without_any_node_names_each_address() {
     let list = [proxy(port(), Vec::new()), proxy(port(), Vec::new())];
-    let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
-    let options = options(&list.join(",")).deadline(Duration::from_millis(100)).runtime(clock);
+    let options = options(&list.join(",")).deadline(Duration::from_millis(100));
     let client = options.connect::<Counter>();
     for error in [block_on(client.discover()).err(), block_on(client.propose(&Command::Inc)).err()]
     {
