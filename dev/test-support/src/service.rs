@@ -172,7 +172,10 @@ impl ServiceCluster {
         let mut attempts = 0;
         let ran = eventually("the outcome of the change", || {
             attempts += 1;
-            Some(self.run(args)).filter(|ran| ran.code != Some(2))
+            let ran = self.run(args);
+            // If no attempt succeeds, this shows why.
+            eprint!("{}", ran.stderr);
+            Some(ran).filter(|ran| ran.code != Some(2))
         });
         (ran, attempts > 1)
     }

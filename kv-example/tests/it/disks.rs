@@ -171,8 +171,8 @@ fn fill_witness() -> Option<(Cluster, SmallDisk)> {
 fn write(cluster: &Cluster, key: u32, value: &str) {
     let put = cluster.run(&["put", &key.to_string(), value]);
     if put.code == Some(1) {
-        let read = cluster.run(&["get", &key.to_string()]);
-        assert!(read.text().trim_end() == value, "{}{}", put.stderr, read.stderr);
+        put.fails_last(1, &["may have been written"]);
+        assert_eq!(cluster.run(&["get", &key.to_string()]).ok().text().trim_end(), value);
     } else {
         put.ok();
     }
