@@ -2,7 +2,7 @@
 //! passed by function calls, and writes are durable at once.
 //!
 //! The feature `service` adds the layers above the core, and `peers` adds other libraries. The
-//! feature `links` adds simulated links, and `counts` a fixed amount of work for an instruction counter.
+//! feature `counts` adds a fixed amount of work for an instruction counter.
 //! `docs/performance.md` lists the programs and benchmarks.
 
 use std::time::Duration;
@@ -183,10 +183,6 @@ pub fn commands(count: usize, bytes: usize) -> impl Iterator<Item = Bytes> {
     })
 }
 
-#[cfg(any(test, all(feature = "links", target_os = "linux")))]
-mod bottleneck;
-#[cfg(all(feature = "links", target_os = "linux"))]
-pub mod catch_up;
 #[cfg(feature = "counts")]
 pub mod counts;
 #[cfg(any(feature = "counts", feature = "service"))]
