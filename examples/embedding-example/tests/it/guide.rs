@@ -17,7 +17,7 @@ fn code_of_the_guide_is_in_the_example() {
     let read = |path: &str| read_to_string(format!("{ROOT}/{path}")).unwrap();
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let code = words(&files.map(read).concat());
-    let guide = read("../docs/embedding.md");
+    let guide = read("../../docs/embedding.md");
     let blocks: Vec<_> = guide.split("```rust,ignore\n").skip(1).collect();
     assert!(!blocks.is_empty());
     for block in blocks {
