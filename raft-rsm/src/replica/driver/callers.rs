@@ -2,7 +2,7 @@
 //! has a deadline. So a caller gets an answer even if the disk or the state machine hangs.
 //!
 //! A caller enters the table when the core gets its request. Until then, the caller is stored with the request:
-//! in `admission.rs` while it waits for admission, in `duties/membership.rs` for a change that waits for an
+//! in `backpressure.rs` while it waits for admission, in `duties/membership.rs` for a change that waits for an
 //! `IncarnationLookup`, and in `duties/succession.rs` for a transfer that waits for its target.
 //!
 //! A caller may drop its future, or close its connection. It tells the driver nothing, because each request

@@ -50,7 +50,7 @@ impl Driver {
         // Taking the report here would not pass them on, because only a whole round does that. So if such
         // entries or proposals exist, the report stays queued, and causes another round.
         let is_awaited =
-            self.state.queued < self.state.node.commit() || self.admission.load().count > 0;
+            self.state.queued < self.state.node.commit() || self.backpressure.load().count > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());
         }
@@ -151,8 +151,8 @@ impl Driver {
             callers.queries.fail(ready, &redirection(state));
         } else if !ready.is_empty() {
             self.meter.confirmed(&ready, state.now);
-            let (admission, mut driver) = self.admission();
-            admission.add_queries(ready, &mut driver);
+            let (backpressure, mut driver) = self.backpressure();
+            backpressure.add_queries(ready, &mut driver);
         }
 
         let Driver { state, duties, callers, .. } = self;
@@ -228,7 +228,7 @@ impl Driver {
                 silent.clone_into(&mut status.silent);
             }
             self.io.publish(status);
-            self.admission.publish(status);
+            self.backpressure.publish(status);
             self.duties.publish(status, state);
             let changed = before != (status.role, status.term, status.leader);
             if changed {

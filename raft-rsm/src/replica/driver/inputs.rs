@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use raft_core::{EntryId, Envelope, Input, Message, NodeId};
 
-use super::admission::Operation;
+use super::backpressure::Operation;
 use super::peer_message::PeerMessage;
 use super::{Driver, Lists, Round, review};
 use crate::error::StopReason;
@@ -243,8 +243,8 @@ impl Driver {
                 drop(respond.send(duties.follower_statuses(state)))
             }
             Completion::Claimed(claimants, respond) => {
-                self.admission.gate.set_claimants(claimants);
-                let _ = respond.send(self.admission.gate.claimants(state).to_vec());
+                self.backpressure.gate.set_claimants(claimants);
+                let _ = respond.send(self.backpressure.gate.claimants(state).to_vec());
             }
             Completion::NoReplica(host) => duties.host_lacks_replica(host, state),
             Completion::Stop(StopReason::Shutdown) => {

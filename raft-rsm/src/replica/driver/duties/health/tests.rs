@@ -1,7 +1,7 @@
 use raft_core::{Incarnation, Node};
 
 use super::*;
-use crate::replica::driver::admission::Gate;
+use crate::replica::driver::backpressure::Gate;
 use crate::replica::driver::duties::catch_up::CatchUps;
 use crate::replica::driver::duties::priorities::Priorities;
 use crate::replica::driver::duties::succession::{Reason, Succession, View};

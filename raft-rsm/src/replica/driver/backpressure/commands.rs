@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::gate::Gate;
 use super::throttle::{Caller, Source, Ticket};
 use super::window::{Progress, WINDOW_MIN};
-use super::{Admission, DriverParts, memory_bytes};
+use super::{Backpressure, DriverParts, memory_bytes};
 use crate::codec::payload::{Content, Draft, Payload};
 use crate::deduplication::SessionRequest;
 use crate::error::ProposeError;
@@ -56,9 +56,9 @@ impl Proposal {
     }
 }
 
-impl Admission {
+impl Backpressure {
     pub(crate) fn add_command(&mut self, proposal: Proposal, state: &State) {
-        if self.backpressure.as_ref().is_some_and(|it| it.awaits_shutdown()) {
+        if self.pressure.as_ref().is_some_and(|it| it.awaits_shutdown()) {
             return proposal.respond.fail(ProposeError::Stopped);
         }
         self.gate.command_arrived(state);
@@ -94,7 +94,7 @@ impl Admission {
     }
 
     pub(super) fn throttled_commands(&self) -> usize {
-        self.backpressure.as_ref().map_or(0, |it| it.commands.load.count)
+        self.pressure.as_ref().map_or(0, |it| it.commands.load.count)
     }
 
     pub(super) fn release_commands(&mut self, driver: &mut DriverParts<'_>) {
@@ -132,7 +132,7 @@ impl Admission {
             Ok(id) => {
                 driver.meter.proposed(id.index, arrived_at);
                 driver.callers.add_proposal(id, respond, driver.state);
-                if let Some(pressure) = &mut self.backpressure {
+                if let Some(pressure) = &mut self.pressure {
                     pressure.commit_time.appended(id.index, driver.state.now);
                     pressure.logged_hold = None;
                     if patience == Patience::Forwarded {

@@ -1,4 +1,4 @@
-//! Admission control: decides whether a command enters the leader's log, waits, or is refused. The same rules pass
+//! Decides whether a command enters the leader's log, waits, or is refused. The same rules pass
 //! queries to the state machine (`queries.rs`).
 //!
 //! Invariant: a request that fails here has no effect, now or later, so its caller may repeat it. An entry cannot be
@@ -7,7 +7,7 @@
 //!
 //! An estimate may decide that a request waits. But load refuses it only after real waiting, or at a limit on memory.
 //!
-//! [`Admission`] owns a command from the mailbox to the log. `commands.rs` takes it through these steps:
+//! [`Backpressure`] owns a command from the mailbox to the log. `commands.rs` takes it through these steps:
 //!
 //! | file | a command waits | it is refused |
 //! |---|---|---|
@@ -22,7 +22,7 @@
 //! commands, and `overload.rs` reports refusals that last. The library's own entries pass none of these steps.
 //!
 //! Before it gets here, a command must be serializable, and the machine's `admission` must accept it. The intake
-//! refuses it if [`Admission::load`] and the mailbox together are at a limit of the node, and a host does if its
+//! refuses it if [`Backpressure::load`] and the mailbox together are at a limit of the node, and a host does if its
 //! memory budget is exceeded. At a follower, `forwarder.rs` first takes it to the leader. Once it is in the log,
 //! `callers.rs` and `sessions.rs` decide its outcome.
 
@@ -65,16 +65,16 @@ use crate::status::Status;
 /// While requests wait, the driver looks for late ones at this interval. It looks for room in each round.
 const LOOK_EACH: Duration = Duration::from_millis(20);
 
-pub(super) struct Admission {
+pub(super) struct Backpressure {
     pub(super) gate: Gate,
     batch: Batch,
     unused: UnusedBytes,
     /// A replica gets this state only when requests arrive together, so that an idle one stays small.
-    backpressure: Option<Box<Backpressure>>,
+    pressure: Option<Box<Pressure>>,
 }
 
 #[derive(Default)]
-struct Backpressure {
+struct Pressure {
     commands: Throttle<Proposal>,
     command_window: Window,
     commit_time: CommitTime,
@@ -98,32 +98,32 @@ pub(super) struct DriverParts<'d> {
     pub(super) meter: &'d mut Meter,
 }
 
-impl Admission {
-    pub(super) fn new(has_database: bool, state: &State) -> Admission {
+impl Backpressure {
+    pub(super) fn new(has_database: bool, state: &State) -> Backpressure {
         let gate = Gate::new(has_database, state);
-        Admission {
+        Backpressure {
             gate,
             batch: Batch::default(),
             unused: UnusedBytes::default(),
-            backpressure: None,
+            pressure: None,
         }
     }
 
     /// Returns the number of the commands and operations that wait here, and the size of these commands.
     pub(super) fn load(&self) -> Load {
-        let Some(it) = &self.backpressure else { return self.batch.load() };
+        let Some(it) = &self.pressure else { return self.batch.load() };
         self.batch.load() + it.commands.load + Load { count: it.operations.len(), bytes: 0 }
     }
 
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
         let batch_at = self.batch.next_deadline(&self.gate, state);
-        let Some(it) = &self.backpressure else { return batch_at };
+        let Some(it) = &self.pressure else { return batch_at };
         let own_at = if self.has_throttled() { Some(it.look_at) } else { it.report.ends_at };
         own_at.map_or(batch_at, |at| at.min(batch_at))
     }
 
     pub(super) fn publish(&self, status: &mut Status) {
-        let overload = self.backpressure.as_ref().and_then(|it| it.report.overload);
+        let overload = self.pressure.as_ref().and_then(|it| it.report.overload);
         if status.overload.as_deref() != overload.as_ref() {
             status.overload = overload.map(Box::new);
         }
@@ -131,7 +131,7 @@ impl Admission {
 
     /// Returns whether requests wait for the state machine.
     pub(super) fn has_throttled(&self) -> bool {
-        self.backpressure.as_ref().is_some_and(|it| {
+        self.pressure.as_ref().is_some_and(|it| {
             it.commands.load.count + it.queries.load.count + it.operations.len() > 0
         })
     }
@@ -139,7 +139,7 @@ impl Admission {
     /// Refuses the requests that have waited too long, and passes on those for which the machine has room.
     #[inline]
     pub(super) fn release_throttled(&mut self, driver: &mut DriverParts<'_>) {
-        let Some(pressure) = &mut self.backpressure else { return };
+        let Some(pressure) = &mut self.pressure else { return };
         pressure.commit_time.follow(driver.state);
         pressure.report.expire(driver.state);
         if !self.has_throttled() {
@@ -162,7 +162,7 @@ impl Admission {
 
     pub(super) fn stop(&mut self) {
         self.batch.stop();
-        let Some(pressure) = &mut self.backpressure else { return };
+        let Some(pressure) = &mut self.pressure else { return };
         while let Some(proposal) = pressure.commands.release() {
             proposal.respond.fail(ProposeError::Stopped);
         }
@@ -173,8 +173,8 @@ impl Admission {
         }
     }
 
-    fn pressure(&mut self) -> &mut Backpressure {
-        self.backpressure.get_or_insert_default()
+    fn pressure(&mut self) -> &mut Pressure {
+        self.pressure.get_or_insert_default()
     }
 }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::gate::Gate;
-use super::{Admission, Backpressure, DriverParts};
+use super::{Backpressure, DriverParts, Pressure};
 use crate::replica::request::Request;
 
 /// After this time, an operation overtakes the commands.
@@ -18,13 +18,13 @@ pub(crate) enum Operation {
     Shutdown(Duration),
 }
 
-impl Backpressure {
+impl Pressure {
     pub(super) fn awaits_shutdown(&self) -> bool {
         self.operations.iter().any(|(it, _)| matches!(it, Operation::Shutdown(_)))
     }
 }
 
-impl Admission {
+impl Backpressure {
     /// Releases all delayed commands. Returns the operation if it may run now, and otherwise keeps it.
     pub(crate) fn add_operation(
         &mut self,
@@ -34,7 +34,7 @@ impl Admission {
         self.batch.add_all_large();
         self.release_batch(driver);
         let state = &*driver.state;
-        let is_first = self.backpressure.as_ref().is_none_or(|it| it.operations.is_empty());
+        let is_first = self.pressure.as_ref().is_none_or(|it| it.operations.is_empty());
         if is_first
             && (self.throttled_commands() == 0 || Gate::hold(driver.duties, state).is_some())
         {
@@ -49,7 +49,7 @@ impl Admission {
     }
 
     pub(crate) fn take_due_operation(&mut self, now: Duration) -> Option<Operation> {
-        let pressure = self.backpressure.as_mut()?;
+        let pressure = self.pressure.as_mut()?;
         let (_, until) = pressure.operations.front()?;
         if pressure.commands.load.count > 0 && now < *until {
             return None;

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use super::throttle::{Caller, Source, Ticket};
 use super::window::{Progress, WINDOW_MIN};
-use super::{Admission, DriverParts};
+use super::{Backpressure, DriverParts};
 use crate::error::QueryError;
 use crate::replica::applier::{Query, QueryId};
 use crate::replica::metrics::Call;
 use crate::replica::request::Patience;
 use crate::replica::responder::Form;
 
-impl Admission {
+impl Backpressure {
     /// Gives the applier queries that it could answer now, or lets them wait.
     pub(crate) fn add_queries(&mut self, mut queries: Vec<Query>, driver: &mut DriverParts<'_>) {
         let plain = queries.iter().filter(|query| query.is_plain()).count();
-        let is_behind = self.backpressure.as_ref().is_some_and(|it| it.queries.load.count > 0);
+        let is_behind = self.pressure.as_ref().is_some_and(|it| it.queries.load.count > 0);
         let room = if is_behind { 0 } else { self.room_for_queries(plain, driver) };
         if room < plain {
             let mut passed = 0;
@@ -31,7 +31,7 @@ impl Admission {
 
     /// Forgets the waiting queries that are not in `sorted`.
     pub(crate) fn keep_queries(&mut self, sorted: &[QueryId]) {
-        if let Some(pressure) = &mut self.backpressure {
+        if let Some(pressure) = &mut self.pressure {
             pressure.queries.retain(|query| query.is_among(sorted));
         }
     }

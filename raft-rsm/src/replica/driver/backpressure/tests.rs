@@ -15,7 +15,7 @@ use crate::sync::lock;
 
 /// A leader whose machine works only when the test says so.
 struct Stand {
-    admission: Admission,
+    backpressure: Backpressure,
     state: State,
     followers: Vec<Node>,
     duties: Duties,
@@ -28,16 +28,16 @@ impl Stand {
     fn new() -> Stand {
         let (mut state, followers) = leader_with_followers();
         let (callers, metrics, receipts) = Default::default();
-        let admission = Admission::new(false, &state);
+        let backpressure = Backpressure::new(false, &state);
         let duties = duties(&mut state, None);
-        Stand { admission, state, followers, duties, callers, metrics, receipts }
+        Stand { backpressure, state, followers, duties, callers, metrics, receipts }
     }
 
-    fn with<T>(&mut self, call: impl FnOnce(&mut Admission, &mut DriverParts<'_>) -> T) -> T {
+    fn with<T>(&mut self, call: impl FnOnce(&mut Backpressure, &mut DriverParts<'_>) -> T) -> T {
         let Stand { state, duties, callers, .. } = self;
         let applying = &mut ApplySchedule::default();
         let meter = &mut Meter::new(Arc::clone(&self.metrics));
-        call(&mut self.admission, &mut DriverParts { state, duties, callers, applying, meter })
+        call(&mut self.backpressure, &mut DriverParts { state, duties, callers, applying, meter })
     }
 
     /// Proposes commands of 10 bytes, and returns the number of unapplied entries.
@@ -46,7 +46,7 @@ impl Stand {
             let respond = Proposer::Command(caller);
             let arrived_at = self.state.now;
             let proposal = Proposal { draft: command(10), respond, patience, arrived_at };
-            self.admission.add_command(proposal, &self.state);
+            self.backpressure.add_command(proposal, &self.state);
             self.receipts.push(receipt);
         }
         self.pass(Duration::ZERO)
@@ -55,9 +55,9 @@ impl Stand {
     /// Runs a round after `time`, and returns the number of unapplied entries.
     fn pass(&mut self, time: Duration) -> usize {
         self.state.now += time;
-        self.with(|admission, driver| {
-            admission.release_throttled(driver);
-            admission.release_due(driver);
+        self.with(|backpressure, driver| {
+            backpressure.release_throttled(driver);
+            backpressure.release_due(driver);
             driver.entries().1
         })
     }
@@ -123,7 +123,7 @@ fn new_sessions_neither_wait_nor_open_the_window() {
         let draft = Draft::open(stand.state.options.session_limits());
         let respond = Proposer::Session(caller().0);
         let proposal = Proposal { draft, respond, patience: Local, arrived_at: stand.state.now };
-        stand.admission.add_command(proposal, &stand.state);
+        stand.backpressure.add_command(proposal, &stand.state);
     }
     assert_eq!(stand.propose(0, Local), 100);
     assert_eq!(stand.propose(100, Local), 100);
@@ -141,10 +141,10 @@ fn session_is_not_closed_ahead_of_its_waiting_commands() {
     for draft in drafts {
         let respond = Proposer::Session(caller().0);
         let proposal = Proposal { draft, respond, patience: Local, arrived_at: stand.state.now };
-        stand.admission.add_command(proposal, &stand.state);
+        stand.backpressure.add_command(proposal, &stand.state);
     }
     assert_eq!(stand.pass(MS), 6);
-    let waiting = std::iter::from_fn(|| stand.admission.pressure().commands.release());
+    let waiting = std::iter::from_fn(|| stand.backpressure.pressure().commands.release());
     let last = waiting.last().unwrap();
     assert_eq!(last.draft.payload(), Draft::close(request.session).payload());
 }
@@ -252,9 +252,9 @@ fn caller_that_waits_long_leaves_memory_to_others() {
         stand.propose(6 + 60, Local);
         stand.pass(SECOND);
         stand.propose(99, Local);
-        assert_eq!(stand.admission.load(), Load { count: 70, bytes: 700 });
+        assert_eq!(stand.backpressure.load(), Load { count: 70, bytes: 700 });
         stand.propose(99, Client);
-        assert_eq!((stand.admission.load().count, stand.refused()), (80, 2 * 89));
+        assert_eq!((stand.backpressure.load().count, stand.refused()), (80, 2 * 89));
     }
 }
 
@@ -266,11 +266,11 @@ fn operation_waits_briefly_for_commands_and_moves_none() {
         let snapshot = Operation::Request(Request::Snapshot(caller().0));
         assert!(stand.with(|it, driver| it.add_operation(snapshot, driver)).is_none());
         assert_eq!(stand.pass(wait - MS), 6);
-        assert!(stand.admission.take_due_operation(stand.state.now).is_none());
+        assert!(stand.backpressure.take_due_operation(stand.state.now).is_none());
         if !is_stalled {
             stand.apply(6, Duration::ZERO);
         }
-        assert!(stand.admission.take_due_operation(stand.state.after(MS)).is_some());
+        assert!(stand.backpressure.take_due_operation(stand.state.after(MS)).is_some());
     }
 }
 
@@ -283,7 +283,7 @@ fn overload_is_reported_only_if_refusals_last() {
             let took = if has_pauses { 400 * MS } else { SECOND };
             stand.apply(1, took);
             stand.pass(SECOND - took);
-            stand.admission.pressure().report.overload.is_some()
+            stand.backpressure.pressure().report.overload.is_some()
         });
         assert!(stand.refused() > 0);
         assert_eq!(is_reported.iter().position(|it| *it), (!has_pauses).then_some(5));
@@ -296,7 +296,7 @@ fn batch_waits_during_a_write_until_it_is_late_or_large() {
     assert_eq!(stand.propose(1, Local), 1);
     stand.state.writing_since = Some(stand.state.now);
     assert_eq!(stand.propose(1, Local), 1);
-    assert_eq!(stand.admission.load(), Load { count: 1, bytes: 10 });
+    assert_eq!(stand.backpressure.load(), Load { count: 1, bytes: 10 });
     assert_eq!(stand.pass(stand.state.options.batch_delay_max), 2);
     assert_eq!(stand.propose(30_000, Local), 6);
 }
