@@ -48,7 +48,7 @@ impl Connector for Lossy {
         let is_response = is_command && matches!(read_answer(&answer), Some(Outcome::Answered(_)));
         let can_be_lost = is_response || self.loses == Loses::AnyAnswer;
         let one_less = |left: usize| left.checked_sub(1);
-        if can_be_lost && self.answers_to_lose.fetch_update(SeqCst, SeqCst, one_less).is_ok() {
+        if can_be_lost && self.answers_to_lose.try_update(SeqCst, SeqCst, one_less).is_ok() {
             drop(self.gate.lock().await);
             return Err(CallError::MaybeSent { to, reason: "the answer was lost".to_owned() });
         }

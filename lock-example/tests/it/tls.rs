@@ -10,7 +10,10 @@ use crate::process::{Nodes, run};
 fn lock_needs_a_certificate_that_may_write() {
     let store = ProcessCluster::new(1);
     let certs = ["kv-example", "certs", "--cluster", &store.members, "--out", &store.path("certs")];
-    block_on(kv_example::cli::run(certs.map(Into::into)));
+    assert_eq!(
+        block_on(kv_example::cli::run(certs.map(Into::into))),
+        std::process::ExitCode::SUCCESS
+    );
     let nodes = Nodes::spawn(store, "--tls certs/node1");
     let list = &nodes.store.members;
     let path = |role: &str| nodes.store.path(&format!("certs/{role}"));

@@ -213,7 +213,7 @@ struct Open {
     /// applied.
     answered_below: u64,
     /// One record for each applied command whose sequence number is at least `answered_below`.
-    kept: SmallVec<[Kept; 1]>,
+    kept: SmallVec<Kept, 1>,
 }
 
 /// The stored response to a command of a session. `answer` is `None` if there was no room for the

@@ -248,28 +248,28 @@ struct Growth {
 }
 
 impl redb::StorageBackend for LateLength {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         Ok(self.0.lock().unwrap().content.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         let start = usize::try_from(offset).unwrap();
         out.copy_from_slice(&self.0.lock().unwrap().content[start..start + out.len()]);
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         let start = usize::try_from(offset).unwrap();
         self.0.lock().unwrap().content[start..start + data.len()].copy_from_slice(data);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
         resize(&mut self.0.lock().unwrap().content, usize::try_from(len).unwrap());
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
         let Growth { content, synced_bytes, interrupted } = &mut *self.0.lock().unwrap();
         if content.len() > *synced_bytes {
             interrupted.push(content[..*synced_bytes].to_vec());

@@ -62,7 +62,10 @@ fn write_data() {
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 64;
         fs::write(log, &bytes[..end.min(bytes.len())]).unwrap();
     }
-    redb::Database::open(folder.join("blobs.redb")).unwrap().compact().unwrap();
+    redb::Database::open(folder.join("blobs.redb"))
+        .unwrap()
+        .compact(redb::CompactionMode::Maximum)
+        .unwrap();
 }
 
 #[test]

@@ -98,7 +98,7 @@ pub(super) struct Extent {
 }
 
 /// The pieces of one section.
-type Extents = SmallVec<[Extent; 1]>;
+type Extents = SmallVec<Extent, 1>;
 
 impl Extent {
     /// Returns the index after the last entry of the piece. `first` is the index of its first entry.

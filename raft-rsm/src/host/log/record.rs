@@ -24,7 +24,7 @@ use raft_core::{
     Configuration, Entry, EntryId, HardState, LogIndex, Payload, SnapshotMeta, Term, Write,
 };
 use serde::{Deserialize, Serialize};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::space::Purpose;
 use crate::codec::entry_codec::{encode_entry, encoded_entry_len};
@@ -48,7 +48,7 @@ pub(super) const BYTES_MAX: usize = 1 << 30;
 pub(super) struct Section {
     pub(super) group: GroupId,
     pub(super) change: Change,
-    pub(super) pieces: SmallVec<[Piece; 1]>,
+    pub(super) pieces: SmallVec<Piece, 1>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub(super) struct Written {
     /// The index of the first entry, or zero if the write has no entries.
     pub(super) first: LogIndex,
     /// The entries' terms, run-length encoded as pairs of a term and a number of entries.
-    pub(super) terms: SmallVec<[(Term, u32); 1]>,
+    pub(super) terms: SmallVec<(Term, u32), 1>,
     pub(super) configurations: Vec<(LogIndex, Configuration)>,
     pub(super) hard_state: Option<HardState>,
 }
@@ -140,7 +140,7 @@ impl Sections {
         image: &[u8],
     ) -> Sections {
         self.data.extend_from_slice(image);
-        let pieces = smallvec![Piece::of(0, image)];
+        let pieces = SmallVec::from([Piece::of(0, image)]);
         self.list.push(Section { group, change: Change::Snapshot(meta), pieces });
         self
     }
@@ -148,7 +148,7 @@ impl Sections {
     pub(super) fn with_write(self, group: GroupId, write: Write) -> Result<Sections, StorageError> {
         let Write { id: _, reset, compact, entries, hard_state } = write;
         let first = entries.first().map_or(LogIndex::ZERO, |entry| entry.id.index);
-        let mut terms = SmallVec::<[(Term, u32); 1]>::new();
+        let mut terms = SmallVec::<(Term, u32), 1>::new();
         let mut configurations = Vec::new();
         for (index, Entry { id, payload }) in (first.0..=u64::MAX).zip(&entries) {
             if id.index.0 != index {

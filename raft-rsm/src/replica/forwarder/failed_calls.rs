@@ -38,6 +38,6 @@ impl FailedCalls {
     fn may_warn(&self, now: Duration) -> bool {
         let second = u32::try_from(now.as_secs()).unwrap_or(u32::MAX);
         let next = |until| (until <= second).then(|| second.saturating_add(WARN_AGAIN_SECONDS));
-        self.quiet_until_second.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.quiet_until_second.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 }

@@ -48,7 +48,7 @@ struct Expected {
 impl Backend {
     /// Wraps `file`, which is open under the name `path`.
     pub(super) fn new(file: fs::File, path: &Path) -> Result<Backend, Error> {
-        let inner = FileBackend::new(file)?;
+        let inner = FileBackend::new(file);
         let expected = Mutex::new(Expected { header: Vec::new(), len_bytes: inner.len()? });
         let file = StdFileSystem.open(path)?;
         let path = path.to_owned();
@@ -85,32 +85,32 @@ impl Written {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.inner.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.usable()?.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut expected = lock(&self.written.expected);
         // The call fails if another program has truncated the file. Without this refusal, `set_len` would
         // fill the missing part with zeroes, and `Written::check` could no longer detect the damage from the
         // file's length.
         if self.inner.len()? < expected.len_bytes {
-            return Err(io::Error::other("the file was cut short while the node ran"));
+            return Err(io::Error::other("the file was cut short while the node ran").into());
         }
         self.usable()?.set_len(len)?;
         expected.len_bytes = len;
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.inner.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         if offset > 0 {
             return self.usable()?.write(offset, data);
         }
@@ -121,7 +121,7 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.inner.close()
     }
 

@@ -11,12 +11,13 @@
 //! new transaction, and a replaced image stays in the database while it has readers.
 
 use std::io::{self, Read, Seek, SeekFrom};
-use std::ops::RangeBounds;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use raft_core::SnapshotMeta;
-use redb::{Database, Error, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
+use redb::{
+    Database, Error, KeyRange, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{HEAD, Head, Shared, begin, damaged, failed, seal, unseal};
@@ -37,7 +38,7 @@ pub(super) struct Image {
     bytes: u64,
 }
 
-fn remove(transaction: &WriteTransaction, keys: impl RangeBounds<(u64, u64)>) -> Result<(), Error> {
+fn remove(transaction: &WriteTransaction, keys: impl KeyRange<(u64, u64)>) -> Result<(), Error> {
     let mut chunks = transaction.open_table(CHUNKS)?;
     let keys = chunks.range(keys)?.map(|row| row.map(|(key, _)| key.value()));
     for key in keys.collect::<Result<Vec<_>, _>>()? {

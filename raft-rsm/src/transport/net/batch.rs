@@ -42,7 +42,7 @@ pub(crate) struct TooLong {
 /// The long payloads of a frame, which are not copied into the buffer. Each comes with the offset in the
 /// buffer at which it belongs.
 #[derive(Default)]
-struct Gaps<'p>(SmallVec<[(usize, &'p Bytes); 1]>);
+struct Gaps<'p>(SmallVec<(usize, &'p Bytes), 1>);
 
 impl<'p> Gaps<'p> {
     /// Appends a short payload to `out`. For a long one, only records where it belongs.
@@ -109,7 +109,7 @@ impl WriteBatch {
         self.tail.resize(body_at, 0);
         encode(&mut self.tail, &mut gaps);
         // The header needs the length and the checksum of the whole body, including the long payloads.
-        let mut parts = SmallVec::<[&[u8]; 3]>::new();
+        let mut parts = SmallVec::<&[u8], 3>::new();
         let mut from = body_at;
         for (at, payload) in &gaps.0 {
             parts.extend([&self.tail[from..*at], payload]);

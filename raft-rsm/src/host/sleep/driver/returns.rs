@@ -76,7 +76,7 @@ impl Returns {
 
     /// Returns the old, closed host sessions that the replica uses instead of the current ones while it
     /// ignores the returned hosts.
-    pub(super) fn hidden_sessions(self, sleeper: &Sleeper) -> SmallVec<[(NodeId, Session); 1]> {
+    pub(super) fn hidden_sessions(self, sleeper: &Sleeper) -> SmallVec<(NodeId, Session), 1> {
         if !self.are_ignored() {
             return SmallVec::new();
         }
