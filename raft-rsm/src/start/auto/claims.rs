@@ -9,7 +9,7 @@
 //!
 //! The node cannot tell which side has the real data. An operator who grows a cluster of one node may start the
 //! new nodes as a new cluster by mistake, and then they claim the old node. So a claim ends once its node has
-//! joined this cluster (`replica/driver/admission/gate.rs`).
+//! joined this cluster (`replica/driver/backpressure/gate.rs`).
 
 use std::collections::BTreeMap;
 use std::iter;
