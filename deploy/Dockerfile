@@ -1,7 +1,7 @@
 # Builds a program on raft-service, and raftctl. Run it at the root of the Cargo project:
 #   docker build -f deploy/Dockerfile --build-arg PROGRAM=kv-example -t raft-service:1 .
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 # The name of the program, and that of its package.
 ARG PROGRAM=kv-example
 ARG PACKAGE=$PROGRAM

@@ -43,7 +43,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo run -p kv-example --no-default-features -- demo
+      - run: cargo run -p kv-example -- demo
       - if: runner.os == 'macOS'
         run: ulimit -n 10240 && cargo test --workspace --no-fail-fast
       - if: runner.os == 'Windows'

@@ -4,8 +4,8 @@
 //!
 //! The [guides of `raft-rsm`](../../raft_rsm/guide/index.html) explain state machines, errors,
 //! consistency, upgrades and databases. The README of the repository leads to the other pages of the
-//! manual, such as `docs/operations.md`, the simulator `raft-sim`, and the folder `deploy`. The
-//! examples are in `raft-service/examples` and `raft-rsm/examples`.
+//! manual, such as `docs/operations.md`, the simulator `raft-sim`, the folder `deploy`, and the
+//! examples, of which `kv-example/examples/minimal.rs` is the first to read.
 
 // Each page is a generated copy of a page in `docs`, because a package cannot include files outside
 // its folder, and a clone on Windows has no symbolic links. Edit the page in `docs`, and run

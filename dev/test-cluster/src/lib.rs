@@ -13,6 +13,7 @@ mod memory;
 pub mod simulated;
 mod site;
 mod snapshots;
+pub mod workload;
 
 use raft_rsm::raft_core::{Envelope, Incarnation, Message, NodeId, Term};
 

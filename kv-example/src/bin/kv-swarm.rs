@@ -5,6 +5,6 @@ use std::process::ExitCode;
 use kv_example::swarm::{self, Clerks};
 
 fn main() -> ExitCode {
-    let command = "cargo run --release -p kv-example --bin kv-swarm --";
+    let command = "cargo run --release -p kv-example --features swarm --bin kv-swarm --";
     raft_sim::cli::run(command, swarm::store, Clerks::default)
 }

@@ -1,5 +1,4 @@
 mod leases;
-#[cfg(feature = "swarm")]
 mod model;
 mod quota;
 mod repeats;

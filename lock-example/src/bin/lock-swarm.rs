@@ -7,6 +7,6 @@ use kv_example::store::Store;
 use lock_example::swarm::Locks;
 
 fn main() -> ExitCode {
-    let command = "cargo run --release -p lock-example --bin lock-swarm --";
+    let command = "cargo run --release -p lock-example --features swarm --bin lock-swarm --";
     raft_sim::cli::run(command, Store::default, Locks::default)
 }

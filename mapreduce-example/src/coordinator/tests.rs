@@ -3,7 +3,6 @@
 mod failures;
 mod images;
 mod losses;
-#[cfg(feature = "swarm")]
 mod model;
 mod stragglers;
 

@@ -2,7 +2,6 @@
 
 #[cfg(unix)]
 mod jobs_processes;
-mod simulator;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
@@ -17,8 +16,8 @@ use raft_sim::event::Digest;
 use raft_sim::model::machine::MachineModel;
 use raft_sim::workload::Factory;
 use raft_sim::{Cluster, Random, Session, Told, Workload};
+use test_cluster::workload::{self, apply, propose, query};
 
-use self::simulator::{apply, propose, query};
 use super::{CALL_TIMEOUT, CALLS_INFLIGHT_MAX, Command, JOBS_MAX, Job, Queue, outbox, post};
 
 /// The start of the body of a job whose calls always fail.
@@ -175,7 +174,7 @@ fn add() -> Command {
 
 #[test]
 fn all_jobs_arrive_and_stale_calls_show_under_faults() {
-    assert!(simulator::run(Clients::start)["jobs"] > 0);
+    assert!(workload::run(Clients::start)["jobs"] > 0);
 }
 
 #[test]

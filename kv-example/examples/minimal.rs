@@ -1,8 +1,8 @@
 //! A key/value store. It teaches commands and queries, compare-and-set, limits on input and on the
-//! state, subscriptions, and an HTTP route of your own. Read it before `lock.rs` and `jobs.rs`.
+//! state, subscriptions, and an HTTP route of your own.
 //!
 //! ```sh
-//! cargo build -p raft-service --example kv && kv=target/debug/examples/kv
+//! cargo build -p kv-example --example minimal && kv=target/debug/examples/minimal
 //! export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
 //! for id in 1 2 3; do $kv node --auto --id $id --data $(mktemp -d) --http 127.0.0.1:810$id & done
 //! $kv subscribe colour &    # prints each change of the key
@@ -173,5 +173,4 @@ fn main() -> ExitCode {
 }
 
 #[cfg(test)]
-#[path = "tests/kv.rs"]
 mod tests;

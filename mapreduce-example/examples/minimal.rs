@@ -9,7 +9,7 @@
 //! The data of a task must fit into memory, and so must the output.
 //!
 //! ```sh
-//! cargo build -p raft-service --example mapreduce && mr=target/debug/examples/mapreduce
+//! cargo build -p mapreduce-example --example minimal && mr=target/debug/examples/minimal
 //! export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
 //! for id in 1 2 3; do $mr node --auto --id $id --data $(mktemp -d) & done
 //! $mr worker & $mr worker &
@@ -356,5 +356,4 @@ fn main() -> ExitCode {
 }
 
 #[cfg(test)]
-#[path = "tests/mapreduce.rs"]
 mod tests;

@@ -1,6 +1,6 @@
-//! Shared parts of the examples' tests. The clients record their operations, and the simulator
-//! checks that a single copy of the state machine explains all answers (linearizability). Each test
-//! also checks that this copy behaves correctly.
+//! Shared parts of the tests of the one-file examples. The clients record their operations, and the
+//! simulator checks that a single copy of the state machine explains all answers (linearizability).
+//! Each test also checks that this copy behaves correctly.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use serde::Serialize;
 
 /// Runs each seed of `EXAMPLE_SEEDS`, such as `0..1000`, with all kinds of faults. `start` is called
 /// before the nodes start. Returns the sums of the workload's counts.
-pub(super) fn run<W: Workload<Machine: Default> + Clone + Default>(
+pub fn run<W: Workload<Machine: Default> + Clone + Default>(
     start: impl Fn(&W, &Cluster<W::Machine>),
 ) -> BTreeMap<String, u64> {
     let seeds = std::env::var("EXAMPLE_SEEDS").unwrap_or_else(|_| "0..4".to_owned());
@@ -40,7 +40,7 @@ pub(super) fn run<W: Workload<Machine: Default> + Clone + Default>(
 }
 
 /// Sends a command and records it. Returns `None` if there is no response.
-pub(super) async fn propose<M: StateMachine>(
+pub async fn propose<M: StateMachine>(
     session: &mut Session<impl Workload<Machine = M, Model = MachineModel<M>>>,
     command: M::Command,
 ) -> Option<M::Response> {
@@ -59,7 +59,7 @@ pub(super) async fn propose<M: StateMachine>(
 }
 
 /// Sends a query and records it. Returns `None` if there is no answer. The answer may be stale.
-pub(super) async fn query<M: StateMachine>(
+pub async fn query<M: StateMachine>(
     session: &mut Session<impl Workload<Machine = M, Model = MachineModel<M>>>,
     query: M::Query,
 ) -> Option<M::Answer> {
@@ -74,7 +74,7 @@ fn answered(value: &impl Serialize) -> Ended<bytes::Bytes> {
 }
 
 /// Applies a command as a node does, at this index and this second of the log's time.
-pub(super) fn apply<M: StateMachine>(
+pub fn apply<M: StateMachine>(
     machine: &mut M,
     (index, second): (u64, u64),
     command: M::Command,

@@ -6,7 +6,7 @@
 //! with each write to the guarded resource, which refuses a token below the greatest it has seen.
 //!
 //! ```sh
-//! cargo build -p raft-service --example lock && lock=target/debug/examples/lock
+//! cargo build -p lock-example --example minimal && lock=target/debug/examples/minimal
 //! export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
 //! for id in 1 2 3; do $lock node --auto --id $id --data $(mktemp -d) & done
 //! $lock subscribe '{"Holder":"printer"}' &    # prints the token of each holder
@@ -222,5 +222,4 @@ fn main() -> ExitCode {
 }
 
 #[cfg(test)]
-#[path = "tests/lock.rs"]
 mod tests;

@@ -1,7 +1,5 @@
 //! Tests of the key/value store.
 
-mod simulator;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -11,8 +9,8 @@ use raft_sim::event::Digest;
 use raft_sim::model::machine::MachineModel;
 use raft_sim::workload::Factory;
 use raft_sim::{Random, Session, Told, Workload};
+use test_cluster::workload::{self, apply, propose, query};
 
-use self::simulator::{apply, propose, query};
 use super::{Command, KEY_BYTES_MAX, KEYS_MAX, Refusal, Store, VALUE_BYTES_MAX};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -99,7 +97,7 @@ fn put(key: impl ToString, value: impl ToString) -> Command {
 
 #[test]
 fn store_is_linearizable_under_all_faults() {
-    simulator::run::<Clients>(|_, _| ());
+    workload::run::<Clients>(|_, _| ());
 }
 
 #[test]

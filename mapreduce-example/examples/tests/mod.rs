@@ -82,7 +82,7 @@ fn count_sequentially(texts: &[&str]) -> String {
 fn job_with_killed_worker_equals_a_sequential_run() {
     let mut cluster = ProcessCluster::with_directories(1);
     let dir = cluster.dir().to_owned();
-    let texts = [include_str!("../mapreduce.rs"), include_str!("mapreduce.rs"), "", "Grüße, job"];
+    let texts = [include_str!("../minimal.rs"), include_str!("mod.rs"), "", "Grüße, job"];
     for (name, text) in ["a", "b", "c", "d"].into_iter().zip(texts) {
         fs::write(dir.join(name), text).unwrap();
     }

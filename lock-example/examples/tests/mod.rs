@@ -1,7 +1,5 @@
 //! Tests of the lock.
 
-mod simulator;
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,8 +11,8 @@ use raft_sim::event::Digest;
 use raft_sim::model::machine::MachineModel;
 use raft_sim::workload::Factory;
 use raft_sim::{Cluster, Random, Session, Simulation, Told, Workload};
+use test_cluster::workload::{self, apply, propose, query};
 
-use self::simulator::{apply, propose, query};
 use super::{Command, LEASES_MAX, Locks, Query, Response, acquire};
 
 const LOCKS: [&str; 2] = ["a", "ab"];
@@ -97,7 +95,7 @@ fn take(lock: &str, ttl_ms: u64) -> Command {
 
 #[test]
 fn holds_exclude_each_other_and_tokens_rise_under_faults() {
-    assert!(simulator::run::<Clients>(|_, _| ())["holds"] > 0);
+    assert!(workload::run::<Clients>(|_, _| ())["holds"] > 0);
 }
 
 #[test]
