@@ -3,6 +3,7 @@
 //!
 //! The storage appends each write to the file `log` as one record, and keeps a copy of the entries
 //! in memory. It uses the disk only through `FileSystem`, so that its tests can cut the power.
+//! They need the feature `testing`, and the crate `raft-sim`.
 //!
 //! ```text
 //! cargo run  -p raft-rsm --example own_storage     # a node on it

@@ -1,5 +1,5 @@
 //! A network of your own: `TransportFactory`, `Transport` and `Connector`, with their conformance tests.
-//! `docs/own-transport.md` has the rules.
+//! `docs/own-transport.md` has the rules. The tests need the feature `testing`.
 //!
 //! ```text
 //! cargo run  -p raft-rsm --example own_transport     # three replicas on it

@@ -11,7 +11,8 @@
 // `BLESS=1 cargo test -p raft-service --test it guides`.
 //
 // A page defines its links as paths in the repository. `links.txt` defines the same labels for
-// rustdoc, and comes first because the first definition of a label wins.
+// rustdoc, and comes first because the first definition of a label wins. With the feature `testing`,
+// `testing-links.txt` leads to the items of that feature instead of to the list of features.
 
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/state-machine")]
@@ -29,10 +30,12 @@ pub mod client_and_errors {}
 #[doc = include_str!("guide/consistency")]
 pub mod consistency {}
 
+#[cfg_attr(feature = "testing", doc = include_str!("guide/testing-links.txt"))]
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/upgrades")]
 pub mod upgrades {}
 
+#[cfg_attr(feature = "testing", doc = include_str!("guide/testing-links.txt"))]
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/databases")]
 pub mod databases {}
@@ -43,14 +46,17 @@ pub mod hosts {}
 
 // `dev/system-tests` runs the doctests of this guide, because they need crates that take long to build.
 #[cfg(not(doctest))]
+#[cfg_attr(feature = "testing", doc = include_str!("guide/testing-links.txt"))]
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/embedding")]
 pub mod embedding {}
 
+#[cfg_attr(feature = "testing", doc = include_str!("guide/testing-links.txt"))]
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/own-storage")]
 pub mod own_storage {}
 
+#[cfg_attr(feature = "testing", doc = include_str!("guide/testing-links.txt"))]
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/own-transport")]
 pub mod own_transport {}

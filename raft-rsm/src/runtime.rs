@@ -39,7 +39,7 @@ use crate::panics::{log, message_of};
 /// exception: it starts a thread that watches its files, and uses the clocks and random numbers of the
 /// system.
 ///
-/// The conformance suite [`crate::testing::runtime`] tests each rule in the documentation of the methods
+/// The conformance suite `testing::runtime` tests each rule in the documentation of the methods
 /// below.
 pub trait Runtime: Send + Sync + 'static {
     /// Runs `task` concurrently with the caller until the task completes. A task may run as long as
@@ -49,7 +49,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// Runs `work`, which may block for any time, even as long as the node runs. The runtime must run any
     /// number of such calls at the same time, and must not let one of them wait for another.
     ///
-    /// A [host](crate::host) limits its own calls of this method: it runs the work of its replicas in four
+    /// A [host](crate::guide::hosts) limits its own calls of this method: it runs the work of its replicas in four
     /// pools, each with at most 32 calls at a time.
     fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>);
 
@@ -107,7 +107,7 @@ pub trait Runtime: Send + Sync + 'static {
 #[error("the runtime did not finish the work: it is shutting down, or the work panicked")]
 pub struct WorkLost;
 
-/// A [`WorkLost`] with its cause. That type cannot get a field, because released programs construct and copy it.
+/// A [`WorkLost`] with its cause.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unfinished {
     #[error("the runtime has dropped the work: it is shutting down, or cannot start a thread")]

@@ -2,9 +2,9 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `serve.rs` | `serve` and `ServeOptions` |
+//! | `serve.rs` | `ServeOptions` |
 //! | `launch.rs` | the steps by which `ServeOptions` starts a node |
-//! | `connect.rs` | `connect` and `ConnectOptions`, which create clients |
+//! | `connect.rs` | `ConnectOptions`, which creates clients |
 //! | `begin.rs` | `Begin` opens or creates the data directory, as the caller says |
 //! | `auto.rs` | automatic starts, at which the node finds out whether to restart, to found a cluster or to join one |
 //! | `own_storage.rs` | both kinds of start with a user-defined storage |

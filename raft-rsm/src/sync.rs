@@ -9,7 +9,9 @@ mod watch;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) use self::pace::Pace;
-pub(crate) use self::permits::{Permit, Permits};
+#[cfg(feature = "hosts")]
+pub(crate) use self::permits::Permit;
+pub(crate) use self::permits::Permits;
 pub(crate) use self::watch::{Watch, Watcher};
 
 /// Locks a mutex, even if a thread has panicked while it held the lock. So code that holds such a lock

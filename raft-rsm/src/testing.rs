@@ -30,5 +30,5 @@ pub use self::cluster::TestCluster;
 #[doc(hidden)]
 pub use self::counter::Counter;
 pub use self::database::check_database;
-pub use crate::user_types::shape::shape_of;
+pub use crate::user_types::shape::text::shape_of;
 pub use crate::versions::{from_bytes_in, to_bytes_in, while_in_force};

@@ -13,7 +13,7 @@
 //! | `net` | the implementation of `tcp` and of [`Streams`]: connections, handshakes, frames and queues |
 //! | `tls` | mutual TLS: reads certificates, and checks the other side's certificate |
 //! | [`memory`] | an in-memory network, for tests |
-//! | `request` | sends one request to a node that may run an older release |
+//! | `request` | sends one request to a node |
 
 pub(crate) mod budget;
 mod listen;
@@ -55,7 +55,7 @@ use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 pub(crate) const FOREIGN_PEERS_MAX: usize = 64;
 
 /// Carries packets between nodes, and passes client requests to a [`Service`]. The suite
-/// [`crate::testing::transport`] checks the rules in the documentation of this trait.
+/// `testing::transport` checks the rules in the documentation of this trait.
 ///
 /// Packets may be lost, duplicated and reordered, but never changed: a damaged packet is not
 /// delivered. A transport needs no connections, so datagrams or a message bus will do.
@@ -285,6 +285,7 @@ pub(crate) trait Recipient: Send + 'static {
 
     /// On a host, each group may use only a share of a connection's in-flight requests. This method charges the
     /// request to the share of `group`. Returns `false` if that share is used up.
+    #[cfg(feature = "hosts")]
     fn take_share(&mut self, _group: GroupId) -> bool {
         true
     }
@@ -316,6 +317,7 @@ impl Reply {
     }
 
     /// See [`Recipient::take_share`].
+    #[cfg(feature = "hosts")]
     pub(crate) fn take_share(&mut self, group: GroupId) -> bool {
         self.0.as_mut().is_none_or(|recipient| recipient.take_share(group))
     }

@@ -5,7 +5,7 @@
 //! file.
 //!
 //! ```
-//! use raft_rsm::testing::TestCluster;
+//! use raft_rsm::testing::TestCluster; // needs the feature `testing`
 //! use raft_rsm::{Context, block_on};
 //! use raft_sqlite::rusqlite::Connection;
 //! use raft_sqlite::{SqlError, SqlMachine, Sqlite};

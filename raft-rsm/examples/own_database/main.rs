@@ -1,4 +1,5 @@
 //! A state that is larger than the memory, in a database of its own. `blobs.rs` is the state machine.
+//! The tests need the feature `testing`.
 //!
 //! ```sh
 //! cargo run --release -p raft-rsm --example own_database -- DIR fill 10000    # adds 10 GB

@@ -1,5 +1,5 @@
 //! Two releases of a job queue. Nodes of both releases run in one cluster while it is upgraded.
-//! `docs/upgrades.md` explains the differences between `v1.rs` and `v2.rs`.
+//! `docs/upgrades.md` explains the differences between `v1.rs` and `v2.rs`. The tests need the feature `testing`.
 
 mod v1;
 mod v2;

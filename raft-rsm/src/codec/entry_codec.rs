@@ -63,13 +63,14 @@ pub(crate) fn encoded_entry_len(entry: &Entry) -> usize {
     ENTRY_HEADER_BYTES + payload
 }
 
+#[cfg(any(feature = "hosts", feature = "redb"))]
 pub(crate) fn encode_entry(entry: &Entry, out: &mut impl BufMut) {
     if let Some(command) = encode_without_command(entry, out) {
         out.put_slice(command);
     }
 }
 
-/// Like [`encode_entry`], but returns the entry's command instead of appending it to `out`.
+/// Appends the entry to `out`, except for its command, which it returns.
 pub(crate) fn encode_without_command<'e>(
     entry: &'e Entry,
     out: &mut impl BufMut,

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
 
-use raft_core::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterId;
@@ -63,7 +62,8 @@ impl GroupId {
 
     /// Returns the default priority of this group's replica on `host`. The priority is a hash of both ids
     /// (rendezvous hashing), so each host is the preferred leader of about the same share of its groups.
-    pub(crate) fn priority_on(self, host: NodeId) -> u32 {
+    #[cfg(feature = "hosts")]
+    pub(crate) fn priority_on(self, host: raft_core::NodeId) -> u32 {
         u32::try_from(crate::runtime::random::hash([self.0, host.0]) >> 32).unwrap_or_default()
     }
 }

@@ -138,6 +138,7 @@ impl EventLoop {
     /// Makes the standby thread wait longer before it takes over. A busy host has long rounds although no
     /// task blocks. A takeover would give each task a thread of its own, which would only slow the host down
     /// further.
+    #[cfg(feature = "hosts")]
     pub(crate) fn expect_long_rounds(&self) {
         lock(&self.0.state).has_long_rounds = true;
     }

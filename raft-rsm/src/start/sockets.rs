@@ -64,6 +64,7 @@ pub(crate) struct Prepared {
     pub(crate) sockets: Sockets,
     pub(crate) runtime: Arc<dyn Runtime>,
     /// The same object as `runtime` if that is the default event loop, and otherwise `None`.
+    #[cfg_attr(not(feature = "hosts"), expect(dead_code, reason = "only a host reads it"))]
     pub(crate) event_loop: Option<EventLoop>,
     network: Network,
 }

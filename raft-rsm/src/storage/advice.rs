@@ -22,6 +22,7 @@ impl StorageError {
 
     /// Like [`StorageError::at_start`], for a host. `if_lost` is the remedy to suggest in case the host's
     /// data is lost.
+    #[cfg(feature = "hosts")]
     pub(crate) fn at_start_of_host(self, if_lost: &str) -> StorageError {
         self.with_io_remedy("start the host again", if_lost)
     }

@@ -126,6 +126,7 @@ pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> Result<Arc<dyn F
     fs::create_empty(fs, path).map_err(|error| classify(error, StorageError::io("create", path)))
 }
 
+#[cfg(feature = "hosts")]
 pub(crate) fn open_or_create(
     fs: &dyn FileSystem,
     path: &Path,

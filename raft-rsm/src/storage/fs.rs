@@ -219,6 +219,7 @@ pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<d
     }
 }
 
+#[cfg(feature = "hosts")]
 pub(crate) fn open_or_create(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
     match fs.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(path),
@@ -329,8 +330,8 @@ impl FileSystem for StdFileSystem {
         let mut options = fs::OpenOptions::new();
         let dir = options.write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(dir)?;
         dir.sync_all().or_else(|error| match error.raw_os_error() {
-            // Some network shares cannot sync a directory, and that error is ignored. Earlier releases accept
-            // data and backups on such shares, so returning the error would break an upgrade.
+            // Some network shares cannot sync a directory, and that error is ignored. Otherwise a node
+            // could not open the data and the backups on such a share.
             Some(ERROR_INVALID_FUNCTION | ERROR_NOT_SUPPORTED) => Ok(()),
             _ => Err(error),
         })

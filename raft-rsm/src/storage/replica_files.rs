@@ -22,6 +22,7 @@ pub(crate) enum ReplicaFiles {
     /// The data directory around a user-defined storage.
     Own(Arc<OwnStorage>),
     /// The folder of a group on a host.
+    #[cfg_attr(not(feature = "hosts"), expect(dead_code, reason = "only a host creates it"))]
     Shared(Arc<dyn SharedStorage>),
 }
 

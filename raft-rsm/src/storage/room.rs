@@ -15,6 +15,7 @@ pub(crate) struct SharedRoom {
     claimed_bytes: AtomicU64,
 }
 
+#[cfg(feature = "hosts")]
 impl SharedRoom {
     pub(crate) fn set(&self, bytes: u64) {
         self.measured_bytes.store(bytes, Ordering::Relaxed);

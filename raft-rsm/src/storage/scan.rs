@@ -122,7 +122,7 @@ fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     // A founder's first configuration might not record the founder's own incarnation. In that case, the
     // incarnation is taken from the directory's identity.
     let is_first = earlier.is_none() && log.start.last.index == LogIndex::ZERO;
-    let founder = Some(owner.identity).filter(|_| is_first && owner.former.is_empty());
+    let founder = (is_first && owner.former.is_empty()).then_some(owner.identity);
     let differs = |own: &Member| {
         let implied = founder.filter(|it| it.node == own.id).map(|it| it.incarnation);
         let theirs = snapshot.configuration.voters().iter().find(|voter| voter.id == own.id)?;

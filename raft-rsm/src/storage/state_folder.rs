@@ -135,6 +135,7 @@ impl StateFolder {
     }
 
     /// Returns the total size of the files in bytes. Files whose size cannot be read are skipped.
+    #[cfg(feature = "hosts")]
     pub(crate) fn len_bytes(&self) -> u64 {
         let files = self.files().unwrap_or_default();
         files.iter().filter_map(|path| self.fs.len_bytes(path).ok()).sum()

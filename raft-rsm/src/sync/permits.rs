@@ -21,6 +21,7 @@ struct State {
 pub(crate) struct Permit(Option<Arc<Permits>>);
 
 impl Permits {
+    #[cfg(feature = "hosts")]
     pub(crate) fn new(count: usize) -> Arc<Permits> {
         Arc::new(Permits(Mutex::new(State { free: count, waiting: VecDeque::new() })))
     }

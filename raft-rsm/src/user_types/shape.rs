@@ -16,7 +16,7 @@
 //! | [`compare`] | classifies the differences between two shapes |
 //! | [`images`] | records and checks the shapes of an image |
 //! | [`skipped`] | collects the keys that decoding skips within a `SelfDescribing` |
-//! | [`text`] | prints a shape |
+//! | `text` | prints a shape, for the feature `testing` |
 
 mod compare;
 mod graph;
@@ -27,7 +27,8 @@ mod probe;
 pub(super) mod skipped;
 #[cfg(test)]
 mod tests;
-mod text;
+#[cfg(feature = "testing")]
+pub(crate) mod text;
 pub(super) mod trace;
 
 use serde::de::DeserializeOwned;
@@ -39,44 +40,6 @@ pub(crate) use self::images::{StateShapes, while_reading, while_writing};
 use self::layout::{Form, Steps};
 pub(crate) use self::skipped::skipped_keys;
 use self::trace::Traceable;
-
-/// Describes how `T` is stored: its fields and variants in their order, with their types and their
-/// [`Since`](crate::Since) marks.
-///
-/// Check the text in, and compare it in a test. The test then fails after an edit of `T` or of a type within it,
-/// so you can check the difference against the [rules](crate::guide::upgrades) before you deploy it. Pass a tuple
-/// to describe several types at once.
-///
-/// ```
-/// #[derive(serde::Deserialize)]
-/// enum Command {
-///     Add {
-///         name: String,
-///         #[serde(with = "raft_rsm::Since::<2>")]
-///         priority: u8,
-///     },
-///     Take,
-/// }
-///
-/// // In your test: include_str!("command.shape")
-/// let checked_in = "\
-/// Command
-///
-/// enum Command
-///     0 Add
-///         name: String
-///         priority: u8 (since 2)
-///     1 Take
-/// ";
-/// assert_eq!(raft_rsm::testing::shape_of::<Command>(), checked_in);
-/// ```
-///
-/// The function calls `T::deserialize` with made-up input. It prints `Any` for a type that needs a
-/// self-describing format, and `?` for a place that it cannot reach. Under `panic = "abort"`, the whole type is `?`.
-#[must_use]
-pub fn shape_of<T: DeserializeOwned>() -> String {
-    text::describe(&Traceable::of::<T>().shape())
-}
 
 /// The shape of a program's commands in each of its versions. The default is an unknown shape.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -67,6 +67,7 @@ impl Settings {
 
 /// The facts about a round that [`Hosting::end_round`] needs.
 #[derive(Copy, Clone)]
+#[cfg_attr(not(feature = "hosts"), expect(dead_code, reason = "only a host reads it"))]
 pub(crate) struct RoundSummary {
     /// Whether the duties have run.
     pub(crate) is_review: bool,

@@ -90,6 +90,7 @@ impl LogClock {
 
     /// Records that the leader of `term` was still leading at the time `at`, although its sleeping group has
     /// sent no messages.
+    #[cfg(feature = "hosts")]
     pub(crate) fn led_until(&mut self, term: Term, at: Duration) {
         self.estimate.led_until(term, at);
     }

@@ -11,8 +11,8 @@ use super::Raft;
 use crate::replica::handle::Handle;
 use crate::replica::intake::Completion;
 use crate::replica::machine::{MachineValidator, Validator};
-use crate::sync::{OnDrop, lock};
-use crate::{StateMachine, Status, StopReason};
+use crate::sync::OnDrop;
+use crate::{StateMachine, StopReason};
 
 impl<M: StateMachine> Raft<M> {
     /// Returns a handle to the same replica, for all methods that take neither a command nor a query.
@@ -32,10 +32,12 @@ impl Raft<()> {
     }
 
     /// Reads the status without copying it.
-    pub(crate) fn read_status(&self, read: &mut dyn FnMut(&Status)) {
+    #[cfg(feature = "hosts")]
+    pub(crate) fn read_status(&self, read: &mut dyn FnMut(&crate::Status)) {
         self.handle.published.read(read);
     }
 
+    #[cfg(feature = "hosts")]
     pub(crate) fn mark_awaited(&self) {
         self.handle.mark_awaited();
     }
@@ -63,12 +65,14 @@ impl Raft<()> {
 
     /// Calls `callback` once the replica has stopped. A callback takes less memory than a task that waits for
     /// the stop.
+    #[cfg(feature = "hosts")]
     pub(crate) fn on_stop(&self, callback: impl FnOnce(StopReason) + Send + 'static) {
-        *lock(&self.handle.on_stop) = Some(Box::new(callback));
+        *crate::sync::lock(&self.handle.on_stop) = Some(Box::new(callback));
         self.handle.call_back_if_stopped();
     }
 
     /// Begins to stop the replica without transferring its leadership.
+    #[cfg(feature = "testing")]
     pub(crate) fn abort(&self) {
         self.handle.intake.complete(Completion::Abort);
     }

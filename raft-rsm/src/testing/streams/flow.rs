@@ -20,7 +20,8 @@ pub(super) type Stream = Arc<dyn ByteStream>;
 static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let random = Random::default();
     let mut bytes = Vec::from_iter((0..100_003).map(|_| random.next().to_le_bytes()[0]));
-    for (part, byte) in bytes.chunks_exact_mut(200).zip(b"\0\xff\r\n ".iter().cycle()) {
+    for (part, byte) in bytes.as_chunks_mut::<200>().0.iter_mut().zip(b"\0\xff\r\n ".iter().cycle())
+    {
         part[190..].fill(*byte);
     }
     bytes

@@ -17,7 +17,9 @@ use super::connection::Connection;
 use super::context::Context;
 use super::endpoint::Delivery;
 use super::frame::{DROPPED_TAG, Frame, FrameKind, GOODBYE};
-use super::groups::shares::{Load, Shares};
+#[cfg(feature = "hosts")]
+use super::groups::shares::Load;
+use super::groups::shares::Shares;
 use super::queue::{BatchQueue, PushError};
 use super::reader::{FrameReader, ReadError};
 use super::security::{Cause, Denial};
@@ -72,6 +74,7 @@ impl Recipient for Caller {
         Some(Arc::as_ptr(&self.requests).addr())
     }
 
+    #[cfg(feature = "hosts")]
     fn take_share(&mut self, group: GroupId) -> bool {
         let limits = &self.requests.context.limits;
         let limit =

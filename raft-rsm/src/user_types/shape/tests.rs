@@ -14,6 +14,7 @@ use serde::de::Error;
 use serde_json::Value;
 
 use super::graph::{Kind, Node, Part};
+use super::text::shape_of;
 use super::*;
 use crate::versions::{from_bytes_in, read_in, to_bytes_in, write_in};
 use crate::{SelfDescribing, Since, checked_snapshot_of, restore_into};

@@ -4,7 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use serde::de::DeserializeOwned;
+
 use super::graph::{Kind, Node, Part, Shape};
+use super::trace::Traceable;
 use crate::versions::FIRST;
 
 /// The most types with parts that one line spells out. A `transparent` type can contain itself without a name.
@@ -13,7 +16,45 @@ const LINE_TYPES_MAX: usize = 64;
 /// From this length on, a tuple of equal items is printed as an array. serde does not tell them apart.
 const ARRAY_ITEMS_MIN: usize = 4;
 
-pub(super) fn describe(shape: &Shape) -> String {
+/// Describes how `T` is stored: its fields and variants in their order, with their types and their
+/// [`Since`](crate::Since) marks.
+///
+/// Check the text in, and compare it in a test. The test then fails after an edit of `T` or of a type within it,
+/// so you can check the difference against the [rules](crate::guide::upgrades) before you deploy it. Pass a tuple
+/// to describe several types at once.
+///
+/// ```
+/// #[derive(serde::Deserialize)]
+/// enum Command {
+///     Add {
+///         name: String,
+///         #[serde(with = "raft_rsm::Since::<2>")]
+///         priority: u8,
+///     },
+///     Take,
+/// }
+///
+/// // In your test: include_str!("command.shape")
+/// let checked_in = "\
+/// Command
+///
+/// enum Command
+///     0 Add
+///         name: String
+///         priority: u8 (since 2)
+///     1 Take
+/// ";
+/// assert_eq!(raft_rsm::testing::shape_of::<Command>(), checked_in);
+/// ```
+///
+/// The function calls `T::deserialize` with made-up input. It prints `Any` for a type that needs a
+/// self-describing format, and `?` for a place that it cannot reach. Under `panic = "abort"`, the whole type is `?`.
+#[must_use]
+pub fn shape_of<T: DeserializeOwned>() -> String {
+    describe(&Traceable::of::<T>().shape())
+}
+
+fn describe(shape: &Shape) -> String {
     let mut uses = BTreeMap::new();
     let mut titles = BTreeMap::new();
     for (at, node) in (0..).zip(&shape.nodes).filter(|(_, node)| !node.name.is_empty()) {

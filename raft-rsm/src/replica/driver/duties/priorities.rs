@@ -90,6 +90,7 @@ impl Priorities {
     }
 
     /// Returns when this node may send its first offer, if it stays healthy.
+    #[cfg(feature = "hosts")]
     pub(super) fn silent_until(&self) -> Duration {
         self.offers.silent_until
     }

@@ -39,6 +39,7 @@ impl TickEntries {
     }
 
     /// Records that a sleeping follower was alive at the time `at`.
+    #[cfg(feature = "hosts")]
     pub(super) fn heard_beat(&mut self, follower: NodeId, at: Duration) {
         if let Some(heard_at) = self.heard_at.get_mut(follower) {
             *heard_at = at.max(*heard_at);

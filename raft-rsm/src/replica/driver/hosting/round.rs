@@ -1,15 +1,19 @@
 //! The calls that a host can make to a driver.
 
 use std::ops::Deref;
+#[cfg(feature = "hosts")]
 use std::time::Duration;
 
+#[cfg(feature = "hosts")]
 use raft_core::{Node, NodeId};
 
 use crate::replica::driver::duties::Duties;
+#[cfg(feature = "hosts")]
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 
 /// A driver during one of its rounds. It dereferences to the [`State`], but only for reading.
+#[cfg_attr(not(feature = "hosts"), expect(dead_code, reason = "only a host reads it"))]
 pub(crate) struct Round<'d> {
     state: &'d mut State,
     duties: &'d mut Duties,
@@ -27,7 +31,10 @@ impl<'d> Round<'d> {
     pub(in crate::replica::driver) fn new(state: &'d mut State, duties: &'d mut Duties) -> Self {
         Round { state, duties }
     }
+}
 
+#[cfg(feature = "hosts")]
+impl Round<'_> {
     /// Returns the core for the functions of `raft_core::sleep`, which move its timers and evict its entries.
     pub(crate) fn core(&mut self) -> &mut Node {
         &mut self.state.node
@@ -81,8 +88,10 @@ impl<'d> Round<'d> {
 
 /// The next deadlines of a driver's duties.
 #[derive(Copy, Clone)]
+#[cfg_attr(not(feature = "hosts"), expect(dead_code, reason = "only a host reads it"))]
 pub(crate) struct DutyTimers<'d>(pub(in crate::replica::driver) &'d Duties);
 
+#[cfg(feature = "hosts")]
 impl DutyTimers<'_> {
     pub(crate) fn awake(self) -> Duration {
         self.0.next_deadline()

@@ -71,6 +71,7 @@ impl Estimate {
 
     /// Like [`Estimate::heard`], but the whole time since `contact` counts as log time. The group was asleep,
     /// so its leader was not expected to send heartbeats.
+    #[cfg(feature = "hosts")]
     pub(super) fn led_until(&mut self, term: Term, at: Duration) {
         if self.contact.is_some_and(|contact| contact.term == term && contact.at < at) {
             self.count(self.silence(at));

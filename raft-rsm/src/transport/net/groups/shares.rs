@@ -25,6 +25,7 @@ pub(in crate::transport::net) struct Shares {
 impl Shares {
     /// Charges a request of `bytes` bytes to the share of `group`. Returns false, and charges nothing, if the
     /// request does not fit. A request always fits if its group has no other request in progress.
+    #[cfg(feature = "hosts")]
     pub(in crate::transport::net) fn take(
         &mut self,
         group: GroupId,

@@ -34,12 +34,12 @@ const DIAL: &str = "the function that dials (if it uses tokio, pass the runtime 
 /// You provide a function that dials, and pass each connection that you have accepted to [`Streams::accept`].
 /// The library does everything else as on its own port. Give a clone to
 /// [`ServeOptions::streams`](crate::ServeOptions::streams),
-/// [`HostOptions::streams`](crate::host::HostOptions::streams) or
+/// `HostOptions::streams` or
 /// [`ConnectOptions::streams`](crate::ConnectOptions::streams). A `Streams` and its clones serve one node or
 /// host at a time, and any number of clients.
 ///
 /// A stream implements [`AsyncRead`] and [`AsyncWrite`] from the `futures` crate. To adapt a tokio stream, use
-/// `compat` from `tokio-util`. The suite [`crate::testing::streams`] checks these rules:
+/// `compat` from `tokio-util`. The suite `testing::streams` checks these rules:
 ///
 /// - A dialled stream reaches `accept` at the dialled address, at the latest with its first bytes.
 ///   Each dial gives a stream of its own.
