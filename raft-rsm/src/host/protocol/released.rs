@@ -1,6 +1,5 @@
-//! Tests that hosts and clients of different releases send each other the same bytes. The file
-//! `released/0.1.2.txt` has the bytes that release 0.1.2 produced for the values below. The file for each
-//! later release has the encodings that were new in that release.
+//! Checks that hosts and their clients write the same bytes as those of the previous release. `released.txt`
+//! shows how release 0.1.6 has encoded the values below.
 
 use bytes::Bytes;
 use raft_core::{EntryId, Incarnation, LogIndex, Member, NodeId, Term};
@@ -14,18 +13,12 @@ use crate::host::{GroupError, GroupId, GroupStatus, HostStatus};
 
 const GROUP: GroupId = GroupId(300);
 const HOST: NodeId = NodeId(2);
+const TOMBSTONE: Tombstone = Tombstone { origin: Some(32) };
 const LAST: EntryId = EntryId::new(Term(3), LogIndex(4));
 
-fn requests() -> Vec<Request> {
+fn requests() -> Vec<Bytes> {
     let machine = || "machine".to_owned();
     let names = || vec!["log".to_owned()];
-    let changes = [
-        Change::Reserve { machine: machine(), hosts: vec![HOST] },
-        Change::Bootstrap { machine: machine(), first: configuration(), token: 5 },
-        Change::Join { machine: machine(), origin: 6 },
-        Change::Delete { run: 7, at: LAST },
-        Change::Destroy,
-    ];
     let uploads = [
         Upload::Begin { bytes: 8 },
         Upload::Folder { names: names() },
@@ -38,10 +31,25 @@ fn requests() -> Vec<Request> {
         Request::List(GROUP),
         Request::Status,
         Request::Wake(GROUP),
+        Request::Drain,
+        Request::Tombstones { first: GroupId(33), last: GROUP },
     ];
-    requests.extend(changes.map(|change| Request::Change(GROUP, change)));
     requests.extend(uploads.map(|upload| Request::Upload(GROUP, machine(), upload)));
-    requests
+    requests.iter().map(|request| encode(request, &[])).collect()
+}
+
+fn changes() -> Vec<Bytes> {
+    let machine = || "machine".to_owned();
+    let known_voter = Some((HOST, Incarnation(34)));
+    let terms = Terms { is_automatic: true, tombstone: TOMBSTONE, known_voter };
+    let changes = [
+        (Change::Reserve { machine: machine(), hosts: vec![HOST] }, Terms::default()),
+        (Change::Bootstrap { machine: machine(), first: configuration(), token: 5 }, terms),
+        (Change::Join { machine: machine(), origin: 6 }, terms),
+        (Change::Delete { run: 7, at: LAST }, terms),
+        (Change::Destroy, terms),
+    ];
+    changes.map(|(change, terms)| encode(&Request::Change(GROUP, change, terms), &[])).into()
 }
 
 fn group_status() -> GroupStatus {
@@ -60,6 +68,35 @@ fn group_status() -> GroupStatus {
         origin: 12,
         first: Some(configuration()),
         run: 13,
+    }
+}
+
+fn details() -> Details {
+    let concerns = [
+        Concern::Stopped,
+        Concern::Waiting,
+        Concern::Damaged,
+        Concern::Repairing,
+        Concern::DiskFull,
+        Concern::MachineHangs,
+        Concern::NoLeader,
+        Concern::Diverged,
+        Concern::RefusesSnapshots,
+        Concern::MigrationFails,
+        Concern::NoVoter,
+        Concern::LeftOver,
+        Concern::Behind,
+        Concern::Stalled,
+        Concern::OtherLeader,
+        Concern::SameId,
+        Concern::Overloaded,
+    ];
+    Details {
+        is_drained: true,
+        refusals: [(HOST, "why".to_owned())].into(),
+        unheard: vec![NodeId(35)],
+        addresses: [(HOST, "b:2".to_owned())].into(),
+        concerns: concerns.into_iter().zip((36..).map(|count| (count, GROUP))).collect(),
     }
 }
 
@@ -84,12 +121,12 @@ fn host_status() -> HostStatus {
         log_syncs: 25,
         room_bytes: 26,
         tls: None,
-        waits_for: None,
-        missing: 0,
-        named_voters: Default::default(),
-        in_contact: Vec::new(),
-        hangs: false,
-        details: Default::default(),
+        waits_for: Some("why".to_owned()),
+        missing: 29,
+        named_voters: [(HOST, 30)].into(),
+        in_contact: vec![NodeId(31)],
+        hangs: true,
+        details: details(),
     }
 }
 
@@ -102,7 +139,7 @@ fn outcomes() -> Vec<Outcome> {
         Ok(Answer::Statuses(vec![group_status()])),
         Ok(Answer::Reserved(reservation)),
         Ok(Answer::Joined(member())),
-        Ok(Answer::Host(Box::new(host_status()))),
+        Ok(Answer::Tombstones(vec![(GROUP, TOMBSTONE)])),
         Err(GroupError::Unknown(GROUP)),
         Err(GroupError::Destroyed(GROUP)),
         Err(GroupError::Refused("why".to_owned())),
@@ -111,70 +148,13 @@ fn outcomes() -> Vec<Outcome> {
 }
 
 #[test]
-fn host_requests_have_the_same_bytes_as_in_release_0_1_2() {
+fn host_messages_have_the_bytes_of_the_previous_release() {
+    let status = encode(&Outcome::Ok(Answer::Host(host_status().into())), &[]);
     let sections = [
-        ("requests", requests().iter().map(|request| encode(request, &[])).collect()),
+        ("requests", requests()),
+        ("changes", changes()),
         ("answers", outcomes().iter().map(|outcome| encode(outcome, &[])).collect()),
+        ("the status of a host", vec![status]),
     ];
-    assert_same_bytes(include_str!("released/0.1.2.txt"), &sections);
-}
-
-#[test]
-fn host_status_has_the_same_additions_as_in_release_0_1_3() {
-    let status = HostStatus {
-        waits_for: Some("why".to_owned()),
-        missing: 29,
-        named_voters: [(HOST, 30)].into(),
-        in_contact: vec![NodeId(31)],
-        hangs: true,
-        ..host_status()
-    };
-    let sections = [("the additions to a status", vec![status.additions().into()])];
-    assert_same_bytes(include_str!("released/0.1.3.txt"), &sections);
-}
-
-#[test]
-fn host_messages_have_the_same_bytes_as_in_release_0_1_4() {
-    let tombstone = Tombstone { origin: Some(32) };
-    let requests = [Request::Drain, Request::Tombstones { first: GroupId(33), last: GROUP }];
-    let terms = Terms { is_automatic: true, tombstone, known_voter: Some((HOST, Incarnation(34))) };
-    let answer: Outcome = Ok(Answer::Tombstones(vec![(GROUP, tombstone)]));
-    let concerns = [
-        Concern::Stopped,
-        Concern::Waiting,
-        Concern::Damaged,
-        Concern::Repairing,
-        Concern::DiskFull,
-        Concern::MachineHangs,
-        Concern::NoLeader,
-        Concern::Diverged,
-        Concern::RefusesSnapshots,
-        Concern::MigrationFails,
-        Concern::NoVoter,
-        Concern::LeftOver,
-        Concern::Behind,
-        Concern::Stalled,
-        Concern::OtherLeader,
-        Concern::SameId,
-    ];
-    let details = Details {
-        is_drained: true,
-        refusals: [(HOST, "why".to_owned())].into(),
-        unheard: vec![NodeId(35)],
-        addresses: [(HOST, "b:2".to_owned())].into(),
-        concerns: concerns.into_iter().zip((36..).map(|count| (count, GROUP))).collect(),
-    };
-    let sections = [
-        ("requests", requests.iter().map(|request| encode(request, &[])).collect()),
-        ("the terms of a change", vec![postcard::to_allocvec(&terms).unwrap().into()]),
-        ("an answer", vec![encode(&answer, &[])]),
-        ("the details of a status", vec![details.encode().into()]),
-    ];
-    assert_same_bytes(include_str!("released/0.1.4.txt"), &sections);
-}
-
-#[test]
-fn host_messages_have_the_same_bytes_as_in_release_0_1_5() {
-    let concern = postcard::to_allocvec(&Concern::Overloaded).unwrap();
-    assert_same_bytes(include_str!("released/0.1.5.txt"), &[("a concern", vec![concern.into()])]);
+    assert_same_bytes(include_str!("released.txt"), &sections);
 }
