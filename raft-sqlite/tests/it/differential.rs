@@ -1,7 +1,7 @@
 //! Runs generated programs on three machines and on plain SQLite, and compares the results.
 //!
-//! One machine runs on. One commits and restarts at random, and one is replaced by its own snapshots, of both formats. Queries and
-//! digests come in between. `SQL_SEEDS=0..50000` sets the programs.
+//! One machine runs on. One commits and restarts at random, and one is replaced by its own snapshots. Queries
+//! and digests come in between. `SQL_SEEDS=0..50000` sets the programs.
 
 mod generator;
 mod plain;
@@ -9,8 +9,8 @@ mod plain;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use raft_rsm::testing::while_in_force;
 use raft_rsm::{Context, Database, LogIndex, StateMachine, Term};
@@ -22,7 +22,8 @@ use test_support::short_or_long;
 
 use self::generator::Generator;
 use self::plain::Plain;
-use crate::{as_released, rows};
+use crate::images::stored_images;
+use crate::rows;
 
 const COMMANDS: u64 = 40;
 
@@ -147,9 +148,7 @@ impl Replica {
             }
             Life::IsRestored if random.chance(0.2) => {
                 let mut image = Vec::new();
-                let snapshot = || self.machine.snapshot();
-                let view = if random.chance(0.3) { as_released(snapshot) } else { snapshot() };
-                view.write_to(&mut image).unwrap();
+                self.machine.snapshot().write_to(&mut image).unwrap();
                 *self = Replica::new(Life::IsRestored, random.chance(0.5));
                 self.machine.restore(&mut &image[..]).unwrap();
                 self.machine.save(b"restored").unwrap();
@@ -334,6 +333,22 @@ fn command_does_not_find_the_local_read_of_a_query() {
     let before = machine.apply(&context, prepare());
     machine.query(prepare()).unwrap();
     assert_eq!(machine.apply(&context, prepare()), before);
+}
+
+/// Each image has the last state of a generated program. The file beside it has the dump of plain SQLite.
+#[test]
+fn stored_images_of_format_1_restore_generated_states() {
+    let dir = stored_images();
+    for seed in 0..30 {
+        let read =
+            |ending| fs::read(dir.path().join(format!("generated-{seed}.{ending}"))).unwrap();
+        let Replica { machine, .. } = &mut Replica::new(Life::IsRestored, seed % 2 == 0);
+        machine.restore(&mut &read("image")[..]).unwrap();
+        machine.save(b"restored").unwrap();
+        let found = dump(|sql| machine.query(vec![Step::Try(sql.to_owned())]).unwrap().concat());
+        assert_eq!(found, serde_json::from_slice::<Vec<String>>(&read("json")).unwrap(), "{seed}");
+        machine.verify().unwrap();
+    }
 }
 
 #[test]

@@ -3,9 +3,12 @@
 use std::fs;
 
 use raft_rsm::{Database, StateMachine};
+use tempfile::TempDir;
+use test_support::released;
 
-use crate::{Machine, apply, as_released, on_disk, query};
+use crate::{Machine, apply, on_disk, query};
 
+/// The stored image `every-kind` has this state too.
 const STATE: &str = r#"CREATE TABLE "odd ""name" (rowid, "b c" REAL, doubled AS ("b c" * 2) STORED)
     INSERT INTO "odd ""name" (_rowid_, rowid, "b c") VALUES (5, x'00ff', 0.1), (-9, CAST(x'ff00' AS TEXT), 2)
     CREATE TABLE child (parent REFERENCES parents ON DELETE CASCADE)
@@ -57,11 +60,36 @@ const QUERIES: [&str; 13] = [
      WHERE own.schema = 'main' AND own.name <> 'events'",
 ];
 
+/// Unpacks the images of format 1 that release 0.1.6 has written. No later release writes this format.
+pub(crate) fn stored_images() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    released::unpack(include_bytes!("stored/0.1.6-images.tar.gz"), dir.path());
+    dir
+}
+
+fn stored_image(name: &str) -> Vec<u8> {
+    fs::read(stored_images().path().join(name).with_extension("image")).unwrap()
+}
+
 fn image(machine: &mut Machine) -> Vec<u8> {
     let mut image = Vec::new();
     machine.commit(b"frame").unwrap();
     machine.snapshot().write_to(&mut image).unwrap();
     image
+}
+
+/// Returns the rows of all tables, including those in which virtual tables keep their data.
+fn all_rows(machine: &Machine) -> Vec<String> {
+    let tables = "SELECT name || ':' || iif(wr, '*', '_rowid_,*') FROM pragma_table_list \
+        WHERE schema = 'main' AND type IN ('table', 'shadow') \
+        AND name NOT IN ('sqlite_schema', '_raft_bookmark', 'events') AND name NOT LIKE 'odd%' ORDER BY name";
+    let select = |(name, columns)| query(machine, &format!("SELECT {columns} FROM {name}"));
+    let tables = query(machine, tables);
+    let mut rows: Vec<_> =
+        tables.split(' ').filter_map(|it| it.split_once(':')).map(select).collect();
+    // Some columns of `events` cannot be computed for every row. `QUERIES` reads the table with the odd name.
+    rows.push(query(machine, "SELECT rowid, body, seen FROM events"));
+    rows
 }
 
 #[test]
@@ -75,12 +103,11 @@ fn restore_keeps_every_kind_of_table_and_value() {
         });
         apply(&mut original, STATE).unwrap();
         apply(&mut copy, "CREATE TABLE outdated (x)").unwrap();
-        let statements = as_released(|| image(&mut original));
-        let sent = if has_pages { image(&mut original) } else { statements.clone() };
+        let sent = if has_pages { image(&mut original) } else { stored_image("every-kind") };
         assert_eq!(sent[0], 1 + u8::from(has_pages));
         copy.restore(&mut &sent[..]).unwrap();
         copy.save(b"restored").unwrap();
-        assert_eq!(as_released(|| image(&mut copy)), statements);
+        assert_eq!(all_rows(&copy), all_rows(&original));
         assert_eq!(apply(&mut copy, LATER).unwrap(), apply(&mut original, LATER).unwrap());
         assert_eq!(QUERIES.map(|sql| query(&copy, sql)), QUERIES.map(|sql| query(&original, sql)));
         assert_eq!(
@@ -94,7 +121,7 @@ fn restore_keeps_every_kind_of_table_and_value() {
 fn cut_image_is_refused_and_changes_nothing() {
     let machine = &mut Machine::default();
     apply(machine, "INSERT INTO notes VALUES (1, 'a')").unwrap();
-    for sent in [image(machine), as_released(|| image(machine))] {
+    for sent in [image(machine), stored_image("one-note")] {
         assert!((0..sent.len()).step_by(3).all(|end| machine.restore(&mut &sent[..end]).is_err()));
     }
     assert_eq!(query(machine, "SELECT * FROM notes"), "1|a");

@@ -15,6 +15,7 @@ mod keys;
 mod mistakes;
 mod plain_files;
 mod reads;
+mod released;
 mod restarts;
 mod shrink;
 mod sql;

@@ -4,6 +4,7 @@
 mod commands;
 mod glue;
 mod kills;
+mod released;
 #[path = "../../src/store.rs"]
 mod store;
 #[path = "../../src/table.rs"]

@@ -1,0 +1,43 @@
+//! The program opens the data of release 0.1.6.
+//!
+//! The archive has the directory of a killed node, whose snapshot is a stub, and a backup of that directory.
+
+use test_support::{ServiceCluster, released};
+
+/// Returns a node that is down and has no directory, with the unpacked archive beside it.
+fn with_archive() -> ServiceCluster {
+    let cluster = ServiceCluster::new(env!("CARGO_BIN_EXE_fjall-example"), 1, &[]);
+    released::unpack(include_bytes!("stored/0.1.6.tar.gz"), cluster.dir());
+    cluster
+}
+
+#[track_caller]
+fn assert_opens(cluster: &mut ServiceCluster) {
+    // At the second start, the current program has written to the database.
+    for _ in 0..2 {
+        cluster.restart(1);
+        let get = |number: u32| cluster.run(&["get", &format!("key{number}")]).ok();
+        assert_eq!(get(0).text().trim(), "replaced");
+        (1..30).for_each(|number| {
+            assert_eq!(get(number).text().trim(), format!("{number:05}").repeat(400))
+        });
+        cluster.run(&["put", "colour", "blue"]).ok();
+    }
+}
+
+#[test]
+fn node_opens_complete_data_of_the_release() {
+    let mut cluster = with_archive();
+    std::fs::rename(cluster.path("n1"), cluster.data(1)).unwrap();
+    assert_opens(&mut cluster);
+}
+
+#[test]
+fn backup_of_the_release_is_restored_completely() {
+    let mut cluster = with_archive();
+    let data = cluster.data(1).display().to_string();
+    cluster
+        .run(&["restore", "--from", "backup", "--data", &data, "--members", &cluster.members])
+        .ok();
+    assert_opens(&mut cluster);
+}
