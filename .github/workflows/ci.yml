@@ -17,7 +17,7 @@ concurrency:
 
 env:
   # Each new Rust has new lints, and other counts of instructions.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
   CARGO_INCREMENTAL: "0"
 
 defaults:
@@ -67,7 +67,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The releases are built from their commits.
+          # The previous release is built from its commit.
           fetch-depth: 0
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy
       - uses: mamba-org/setup-micromamba@v2

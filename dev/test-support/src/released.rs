@@ -1,6 +1,6 @@
 //! The data and the programs of earlier releases: see "Earlier releases" in `docs/internals/testing.md`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use crate::Ran;
@@ -14,13 +14,11 @@ pub fn unpack(archive: &[u8], dir: &Path) {
     Ran::of(Command::new("tar").args(options).current_dir(dir)).ok();
 }
 
-/// Returns the path of a program that `.ci/released` has built from the source of a release.
+/// Returns the path of a program that `.ci/released` or `.ci/guest` has built from other sources. `name` is
+/// its path in cargo's folder `debug`.
 #[track_caller]
-pub fn program(name: &str, release: &str) -> PathBuf {
-    // A test runs from the folder `deps` or `examples` of its profile.
-    let test = std::env::current_exe().unwrap();
-    let profile = test.ancestors().nth(2).unwrap();
-    let path = profile.join(format!("examples/{name}-{}", release.replace('.', "-")));
-    assert!(path.exists(), "{} is missing; run .ci/released", path.display());
-    path
+pub fn program(name: &str) -> String {
+    let folder =
+        std::env::var("OTHER_PROGRAMS").expect("run this test with .ci/released or .ci/guest");
+    format!("{folder}/{name}")
 }

@@ -1,20 +1,19 @@
-//! Tests of rolling upgrades, with nodes and clients of each earlier release. `.ci/released` builds
-//! the programs of the releases, and runs these tests.
+//! Tests of rolling upgrades, with nodes and clients of the previous release. `.ci/released` builds
+//! the program of that release, and runs these tests.
 
 use test_support::{Ran, client_command, released, wait_until};
 
 use crate::load::Load;
 use crate::process::{Cluster, PROGRAM};
-use crate::witness::{WITNESS, wait_for_snapshots};
+use crate::witness::{WITNESS, wait_for_snapshots, wait_until_safe};
 
 /// The nodes take many snapshots, so that each program also reads the snapshots of the other.
 const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 
-fn program_of(release: &str) -> String {
-    released::program("node", release).display().to_string()
-}
+/// Keeps a cluster at the version of the store in the previous release.
+const HOLD: [&str; 2] = ["--version-max", "2"];
 
-/// A cluster that was created by the program of a release, and its clients.
+/// A cluster that was created by the program of the previous release, and its clients.
 struct Upgrade {
     old: String,
     cluster: Cluster,
@@ -24,9 +23,9 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn start(release: &str, clients: usize) -> Upgrade {
-        let old = program_of(release);
-        let mut cluster = Cluster::new(&old, 3, &OPTIONS).init();
+    fn start(options: &[&str], clients: usize) -> Upgrade {
+        let old = released::program("kv-example");
+        let mut cluster = Cluster::new(&old, 3, &[&OPTIONS, options].concat()).init();
         PROGRAM.clone_into(&mut cluster.program);
         let load = Load::start(&cluster.members, clients);
         let mut upgrade = Upgrade { old, cluster, load, keys: 0 };
@@ -66,12 +65,11 @@ impl Upgrade {
         }
     }
 
-    /// Waits until at least this version of the store is active on all nodes.
-    fn wait_for_version(&self, version: u64) {
+    /// Waits until this version of the library is in force on all nodes.
+    fn wait_for_library(&self, version: u64) {
         wait_until("the version is in force", || {
             let status = self.cluster.status();
-            let in_force = status.iter().filter(|node| node["version"].as_u64() >= Some(version));
-            in_force.count() == 3
+            status.iter().filter(|node| node["library_version"] == version).count() == 3
         });
     }
 
@@ -88,102 +86,85 @@ impl Upgrade {
     }
 }
 
-/// Upgrades a cluster from a release, and downgrades it again. `version` is the version of the
-/// store in that release.
-fn upgrade_and_return(release: &str, version: &str) {
-    let mut upgrade = Upgrade::start(release, 1);
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_and_return_serve_both_clients() {
+    let mut upgrade = Upgrade::start(&[], 1);
     let old = upgrade.old.clone();
     // A downgrade is possible as long as one node still runs the old program.
     upgrade.replace(&[1, 2], PROGRAM, &[]);
     upgrade.replace(&[1, 2], &old, &[]);
     // With `--version-max`, a downgrade is possible even after the last node is upgraded.
-    upgrade.replace(&[3, 2, 1], PROGRAM, &["--auto", "--version-max", version]);
-    // The old program must also open a directory that an automatic start has created.
+    upgrade.replace(&[3, 2, 1], PROGRAM, &[&["--auto"], &HOLD[..]].concat());
+    // The old program must also open a directory that the current one has created.
     upgrade.cluster.lose(2);
     std::fs::create_dir(upgrade.cluster.data(2)).unwrap();
     upgrade.cluster.restart(2);
     upgrade.replace(&[1, 2, 3], &old, &[]);
     upgrade.replace(&[1, 2, 3], PROGRAM, &[]);
-    upgrade.wait_for_version(2);
     upgrade.end();
 }
 
+/// The first current leader puts version 3 in force, and the old nodes follow it despite their option.
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_0_1_0_and_back_serves_both_clients() {
-    upgrade_and_return("0.1.0", "0");
+fn upgrade_from_library_version_0_keeps_the_way_back() {
+    let mut upgrade = Upgrade::start(&HOLD, 1);
+    let old = upgrade.old.clone();
+    upgrade.wait_for_library(0);
+    upgrade.replace(&[1], PROGRAM, &HOLD);
+    upgrade.wait_for_library(3);
+    upgrade.replace(&[2, 3], PROGRAM, &HOLD);
+    upgrade.replace(&[1, 2, 3], &old, &HOLD);
+    upgrade.wait_for_library(3);
+    upgrade.end();
 }
 
+/// Each node leads while the nodes compare their checksums at least twice.
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_0_1_1_and_back_serves_both_clients() {
-    upgrade_and_return("0.1.1", "2");
-}
-
-#[test]
-#[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_0_1_2_and_back_serves_both_clients() {
-    upgrade_and_return("0.1.2", "2");
-}
-
-#[test]
-#[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_0_1_3_and_back_serves_both_clients() {
-    upgrade_and_return("0.1.3", "2");
-}
-
-#[test]
-#[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_0_1_4_and_back_serves_both_clients() {
-    upgrade_and_return("0.1.4", "2");
-}
-
-#[test]
-#[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_0_1_5_and_back_serves_both_clients() {
-    upgrade_and_return("0.1.5", "2");
-}
-
-/// Each cluster has one node of the current program, and nodes of two different releases. Each
-/// program leads while the nodes compare their checksums at least twice.
-#[test]
-#[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_with_several_releases_shows_no_divergence() {
-    let mut upgrade = Upgrade::start("0.1.0", 16);
+fn upgrade_of_one_node_shows_no_divergence() {
+    let mut upgrade = Upgrade::start(&[], 16);
     upgrade.replace(&[3], PROGRAM, &[]);
     let distance = raft_rsm::Options::new(raft_rsm::NodeId(1)).divergence_check_entries;
-    for release in ["0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5"] {
-        upgrade.replace(&[2], &program_of(release), &[]);
-        for id in 1..=3 {
-            upgrade.cluster.make_leader(id);
-            let enough = upgrade.load.writes() + 2 * distance;
-            wait_until("the clients write", || upgrade.load.writes() > enough);
-        }
+    for id in 1..=3 {
+        upgrade.cluster.make_leader(id);
+        let enough = upgrade.load.writes() + 2 * distance;
+        wait_until("the clients write", || upgrade.load.writes() > enough);
     }
     upgrade.end();
 }
 
-/// The full nodes of these releases take the witness for an ordinary voter.
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_of_only_the_witness_loses_no_write() {
-    for release in ["0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5"] {
-        let old = program_of(release);
-        let mut cluster = Cluster::new(&old, 3, &OPTIONS);
-        (1..=2).for_each(|id| cluster.restart_with(id, &["--init"]));
-        PROGRAM.clone_into(&mut cluster.program);
-        cluster.restart_with(WITNESS, &["--init", "--witness"]);
-        let load = Load::start(&cluster.members, 8);
+fn upgrade_with_a_witness_and_return_lose_no_write() {
+    let old = released::program("kv-example");
+    let spawn = |cluster: &mut Cluster, id, program: &str| {
+        program.clone_into(&mut cluster.program);
+        cluster.spawn_auto(id, if id == WITNESS { &["--witness"] } else { &[] });
+    };
+    let mut cluster = Cluster::new(&old, 3, &OPTIONS);
+    (1..=3).for_each(|id| spawn(&mut cluster, id, &old));
+    let load = Load::start(&cluster.members, 8);
+    wait_until_safe(&cluster);
+    for (before, after) in [(&*old, PROGRAM), (PROGRAM, &*old)] {
+        cluster.kill(WITNESS);
+        spawn(&mut cluster, WITNESS, after);
+        wait_until_safe(&cluster);
+        // Node 2 gets the writes that it has missed from a witness of the other program.
+        cluster.make_leader(1);
         wait_for_snapshots(&cluster, WITNESS, 2);
         cluster.kill(2);
         wait_for_snapshots(&cluster, 1, 3);
         cluster.lose(1);
-        cluster.program = old;
-        cluster.restart(2);
+        spawn(&mut cluster, 2, before);
         load.goes_on();
-        load.end();
-        // The release cannot take the witness's data for an empty state.
-        cluster.kill(WITNESS);
-        assert_ne!(Ran::of(&mut cluster.node_command(WITNESS, &[])).code, Some(0), "{release}");
+        for id in [1, 2] {
+            cluster.kill(id);
+            spawn(&mut cluster, id, after);
+            wait_until_safe(&cluster);
+            load.goes_on();
+        }
     }
+    load.end();
 }

@@ -1,4 +1,4 @@
-//! Hosts open the data of earlier releases, and work together with their hosts and clients.
+//! Hosts open the data of earlier releases, and work with the hosts and clients of the previous one.
 //!
 //! Each archive in `stored` has the directories of three hosts, their keys and values in `keys.txt`,
 //! and a backup of group 2. Group 1 was destroyed. Since 0.1.3, `backup-all` is a backup of all groups.
@@ -18,13 +18,19 @@ use crate::{PROGRAM, hosts, run};
 
 const IDS: [usize; 3] = [1, 2, 3];
 
-/// The name of each release, and its data.
-const RELEASES: [(&str, &[u8]); 4] = [
-    ("0.1.2", include_bytes!("stored/0.1.2.tar.gz")),
-    ("0.1.3", include_bytes!("stored/0.1.3.tar.gz")),
-    ("0.1.4", include_bytes!("stored/0.1.4.tar.gz")),
-    ("0.1.5", include_bytes!("stored/0.1.5.tar.gz")),
+const ARCHIVES: [&[u8]; 5] = [
+    include_bytes!("stored/0.1.2.tar.gz"),
+    include_bytes!("stored/0.1.3.tar.gz"),
+    include_bytes!("stored/0.1.4.tar.gz"),
+    include_bytes!("stored/0.1.5.tar.gz"),
+    include_bytes!("stored/0.1.6.tar.gz"),
 ];
+
+/// The data of the previous release.
+const PREVIOUS: &[u8] = ARCHIVES[ARCHIVES.len() - 1];
+
+/// Keeps the way back open. An old host with this option also leaves its new groups at library version 0.
+const HOLD: [&str; 2] = ["--version-max", "2"];
 
 /// The keys and values that the store must have.
 type Keys = BTreeMap<String, String>;
@@ -89,7 +95,7 @@ fn assert_program_gets(hosts: &ServiceCluster, keys: &Keys) {
 
 #[test]
 fn hosts_open_complete_data_of_each_release() {
-    for (_, archive) in RELEASES {
+    for archive in ARCHIVES {
         let (mut hosts, mut keys) = start(archive, PROGRAM);
         wait_until_healthy(&hosts);
         assert_is_complete(&hosts, &keys);
@@ -106,7 +112,7 @@ fn hosts_open_complete_data_of_each_release() {
 /// The keys of group 2 can be read only together with the other groups, which get new backups.
 #[test]
 fn group_backup_of_each_release_is_restored_completely() {
-    for (_, archive) in RELEASES {
+    for archive in ARCHIVES {
         let (mut hosts, keys) = start(archive, PROGRAM);
         wait_until_healthy(&hosts);
         run(&hosts, "group backup 0 --to backup0").ok();
@@ -126,7 +132,7 @@ fn group_backup_of_each_release_is_restored_completely() {
 
 #[test]
 fn released_backup_of_all_groups_is_restored_completely() {
-    for (_, archive) in &RELEASES[1..] {
+    for archive in &ARCHIVES[1..] {
         let (mut hosts, keys) = start(archive, PROGRAM);
         hosts.options = vec!["--cluster-id=0123456789abcdef".to_owned()];
         wipe_all(&mut hosts);
@@ -138,75 +144,70 @@ fn released_backup_of_all_groups_is_restored_completely() {
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
 fn upgrade_of_hosts_and_return_serve_both_clients() {
-    for (release, archive) in RELEASES {
-        let old = &*released::program("host", release).display().to_string();
-        let new = PROGRAM;
-        let (mut hosts, mut keys) = start(archive, old);
-        let hosts = &mut hosts;
-        // Otherwise the version of the library would close the way back, for one group after the other.
-        // The limit must not be below the controller's version in the stored data.
-        let limit = ["--version-max", if release == "0.1.2" { "1" } else { "2" }];
-        let mut group = 10;
-        for program in [new, old, new] {
-            for id in IDS {
-                with(hosts, program).restart_with(id, &limit);
-                for (writer, reader) in [(old, new), (new, old)] {
-                    wait_until_healthy(with(hosts, writer));
-                    append(hosts, &mut keys, &format!("key{group}"));
-                    // A group is created, moved and destroyed on hosts of both programs.
-                    run(hosts, &format!("join {group} --on {id}")).ok();
-                    run(with(hosts, reader), &format!("group place {group} --on 1,2,3")).ok();
-                    assert_program_gets(hosts, &keys);
-                    run(hosts, &format!("leave {group}")).ok();
-                    group += 1;
-                }
+    let old = &*released::program("shard-example");
+    let new = PROGRAM;
+    let (mut hosts, mut keys) = start(PREVIOUS, old);
+    let hosts = &mut hosts;
+    let mut group = 10;
+    for program in [new, old, new] {
+        for id in IDS {
+            with(hosts, program).restart_with(id, &HOLD);
+            for (writer, reader) in [(old, new), (new, old)] {
+                wait_until_healthy(with(hosts, writer));
+                append(hosts, &mut keys, &format!("key{group}"));
+                // A group is created, moved and destroyed on hosts of both programs.
+                run(hosts, &format!("join {group} --on {id}")).ok();
+                run(with(hosts, reader), &format!("group place {group} --on 1,2,3")).ok();
+                assert_program_gets(hosts, &keys);
+                run(hosts, &format!("leave {group}")).ok();
+                group += 1;
             }
         }
-        for id in IDS {
-            with(hosts, new).restart(id);
-            wait_until_healthy(with(hosts, old));
-        }
-        assert_program_gets(with(hosts, new), &keys);
-        assert_program_gets(with(hosts, old), &keys);
     }
+    for id in IDS {
+        with(hosts, new).restart(id);
+        wait_until_healthy(with(hosts, old));
+    }
+    assert_program_gets(with(hosts, new), &keys);
+    assert_program_gets(with(hosts, old), &keys);
 }
 
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_of_hosts_under_load_loses_no_write() {
-    for (release, archive) in RELEASES {
-        let old = released::program("host", release).display().to_string();
-        let (mut hosts, mut keys) = start(archive, &old);
-        wait_until_healthy(with(&mut hosts, PROGRAM));
-        let client = connect(&hosts);
-        let is_over = Arc::new(AtomicBool::new(false));
-        let write = |number: u32| {
-            let mut clerk = Clerk::new(Store::new(client.clone()), Arc::new(ThreadRuntime::new()));
-            let is_over = Arc::clone(&is_over);
-            thread::spawn(move || {
-                let key = format!("load{number}");
-                let mut value = String::new();
-                while !is_over.load(Ordering::Relaxed) && value.len() < 60_000 {
-                    value.push('x');
-                    assert_eq!(block_on(clerk.append(&key, "x")).unwrap(), value.len());
-                }
-                (key, value)
-            })
-        };
-        let writers = [1, 2, 3, 4].map(write);
+fn upgrade_of_hosts_and_return_under_load_lose_no_write() {
+    let old = released::program("shard-example");
+    let (mut hosts, mut keys) = start(PREVIOUS, &old);
+    wait_until_healthy(with(&mut hosts, PROGRAM));
+    let client = connect(&hosts);
+    let is_over = Arc::new(AtomicBool::new(false));
+    let write = |number: u32| {
+        let mut clerk = Clerk::new(Store::new(client.clone()), Arc::new(ThreadRuntime::new()));
+        let is_over = Arc::clone(&is_over);
+        thread::spawn(move || {
+            let key = format!("load{number}");
+            let mut value = String::new();
+            while !is_over.load(Ordering::Relaxed) && value.len() < 60_000 {
+                value.push('x');
+                assert_eq!(block_on(clerk.append(&key, "x")).unwrap(), value.len());
+            }
+            (key, value)
+        })
+    };
+    let writers = [1, 2, 3, 4].map(write);
+    for (program, flags) in [(PROGRAM, &HOLD[..]), (&old, &HOLD), (PROGRAM, &[])] {
         for id in IDS {
-            hosts.restart(id);
+            with(&mut hosts, program).restart_with(id, flags);
             wait_until_healthy(&hosts);
         }
-        is_over.store(true, Ordering::Relaxed);
-        keys.extend(writers.map(|writer| writer.join().unwrap()));
-        // The tombstone that the old program has written must heal too.
-        for id in IDS {
-            hosts.wipe(id);
-            hosts.restart(id);
-            wait_until_healthy(&hosts);
-        }
-        run(&hosts, "group create 1 --machine shards --on 1,2,3").fails(1, &["destroyed"]);
-        assert_program_gets(&hosts, &keys);
     }
+    is_over.store(true, Ordering::Relaxed);
+    keys.extend(writers.map(|writer| writer.join().unwrap()));
+    // The tombstone that the old program has written must heal too.
+    for id in IDS {
+        hosts.wipe(id);
+        hosts.restart(id);
+        wait_until_healthy(&hosts);
+    }
+    run(&hosts, "group create 1 --machine shards --on 1,2,3").fails(1, &["destroyed"]);
+    assert_program_gets(&hosts, &keys);
 }
