@@ -1,7 +1,6 @@
 //! The checkers, each of which searches a run for one kind of violation.
 //!
-//! [`Checker::observe`] sees every event of a run. [`linearizability`] and [`stale`] examine the
-//! answers after the run.
+//! Most checkers see every event of a run. [`linearizability`] and `stale.rs` examine the answers after the run.
 #![expect(clippy::wildcard_enum_match_arm, reason = "each looks at a few of all events")]
 
 mod budgets;
@@ -16,7 +15,7 @@ pub mod linearizability;
 mod liveness;
 mod log_matching;
 mod read_rounds;
-pub mod stale;
+pub(crate) mod stale;
 mod state_machine_safety;
 mod stored;
 mod view;
@@ -24,36 +23,34 @@ mod witness_log;
 
 use std::time::Duration;
 
-pub(crate) use self::budgets::Longest;
-pub use self::budgets::{Budgets, BudgetsChecker};
-pub use self::durability::Durability;
-pub use self::election_safety::ElectionSafety;
-pub use self::exactly_once::ExactlyOnce;
-pub use self::leader_append_only::LeaderAppendOnly;
-pub use self::leader_completeness::LeaderCompleteness;
-pub use self::liveness::{LEADER_WITHIN, Liveness};
-pub(crate) use self::liveness::{SLOW_CATCH_UP, SLOW_LINK_BYTES_PER_SECOND_MIN};
-pub use self::log_matching::LogMatching;
+pub(crate) use self::budgets::{Budgets, BudgetsChecker, Longest};
+pub(crate) use self::durability::Durability;
+pub(crate) use self::election_safety::ElectionSafety;
+pub(crate) use self::exactly_once::ExactlyOnce;
+pub(crate) use self::leader_append_only::LeaderAppendOnly;
+pub(crate) use self::leader_completeness::LeaderCompleteness;
+pub(crate) use self::liveness::{
+    LEADER_WITHIN, Liveness, SLOW_CATCH_UP, SLOW_LINK_BYTES_PER_SECOND_MIN,
+};
+pub(crate) use self::log_matching::LogMatching;
 use self::read_rounds::ReadRounds;
 pub(crate) use self::read_rounds::round_number;
-pub(crate) use self::state_machine_safety::SUSPECTED_CHANGE;
-pub use self::state_machine_safety::StateMachineSafety;
-pub use self::stored::{Log, State, Stored, Writing};
-pub use self::view::{Committed, NodeView, View};
+pub(crate) use self::state_machine_safety::{SUSPECTED_CHANGE, StateMachineSafety};
+pub(crate) use self::view::View;
 use crate::event::Event;
 
 /// The name of the checker that examines the clients' history after a run. During the run, it also checks how
 /// leaders confirm reads.
-pub const LINEARIZABILITY: &str = "linearizability";
+pub(crate) const LINEARIZABILITY: &str = "linearizability";
 
 /// The name of the checker that examines the answers to stale reads after a run.
-pub const STALE_READS: &str = "stale reads";
+pub(crate) const STALE_READS: &str = "stale reads";
 
 /// The name of the checker that compares the members' states after a run.
-pub const SAME_STATE: &str = "same state";
+pub(crate) const SAME_STATE: &str = "same state";
 
 /// The name of the workload's own check after a run.
-pub const WORKLOAD: &str = "workload";
+pub(crate) const WORKLOAD: &str = "workload";
 
 /// The names of all checkers.
 pub const NAMES: [&str; 13] = [
@@ -106,7 +103,7 @@ impl CheckerKind {
 }
 
 /// Watches a run for one kind of violation.
-pub trait Checker: Send + 'static {
+pub(crate) trait Checker: Send + 'static {
     /// The name of the checker, one of [`NAMES`].
     fn name(&self) -> &'static str;
 
@@ -129,12 +126,7 @@ pub trait Checker: Send + 'static {
 
 /// Creates all checkers that examine events. `operation_max` is the longest time that a client
 /// operation is allowed to take.
-#[must_use]
-pub fn all(budgets: Budgets, operation_max: Duration) -> Vec<Box<dyn Checker>> {
-    all_with(BudgetsChecker::new(budgets), operation_max)
-}
-
-pub(crate) fn all_with(budgets: BudgetsChecker, operation_max: Duration) -> Vec<Box<dyn Checker>> {
+pub(crate) fn all(budgets: BudgetsChecker, operation_max: Duration) -> Vec<Box<dyn Checker>> {
     let mut all = of_safety();
     all.push(Box::new(budgets));
     all.push(Box::new(Liveness::new(operation_max)));
@@ -161,8 +153,14 @@ mod tests {
 
     #[test]
     fn checkers_have_the_listed_names() {
-        let mut names: Vec<&str> =
-            all(Budgets::none(), Duration::MAX).iter().map(|checker| checker.name()).collect();
+        let budgets = Budgets {
+            packet_bytes_max: 0,
+            log_bytes_max: 0,
+            tail_bytes_max: 0,
+            heartbeats_a_second_max: 0,
+        };
+        let checkers = all(BudgetsChecker::new(budgets), Duration::MAX);
+        let mut names: Vec<&str> = checkers.iter().map(|checker| checker.name()).collect();
         names.extend([STALE_READS, SAME_STATE, WORKLOAD]);
         assert_eq!(names, NAMES);
     }

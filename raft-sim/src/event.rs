@@ -1,5 +1,5 @@
-//! An [`Event`] is anything that happens in a run. The [`Listener`] of the run passes events to the
-//! checkers, the digest, the counts and the trace.
+//! An event is anything that happens in a run. The listener of the run passes events to the checkers, the digest,
+//! the counts and the trace.
 
 mod digest;
 
@@ -14,7 +14,7 @@ use raft_rsm::raft_core::{
 };
 use raft_rsm::transport::Packet;
 
-pub use self::digest::Fnv;
+pub(crate) use self::digest::Fnv;
 
 /// An end of a network link: a node or a client.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,15 +27,15 @@ pub enum Site {
 
 /// The id of a packet, request or answer on the network.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ParcelId(pub u64);
+pub(crate) struct ParcelId(pub(crate) u64);
 
 /// The id of one transmission of a client's request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CallId(pub u64);
+pub(crate) struct CallId(pub(crate) u64);
 
 /// The client number that an event has if its request comes from the node's own process, and not from a
 /// client.
-pub const OWN_PROCESS: u64 = u64::MAX;
+pub(crate) const OWN_PROCESS: u64 = u64::MAX;
 
 /// The call id that marks an [`Event::RequestArrived`] as a read by the node's own process. No other kind of
 /// event is reported for such a read.
@@ -59,16 +59,16 @@ pub enum Crash {
 
 /// A log entry, with a digest instead of its payload.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct EntrySummary {
+pub(crate) struct EntrySummary {
     /// The id of the entry.
-    pub id: EntryId,
+    pub(crate) id: EntryId,
     /// The digest of the payload.
-    pub payload: Digest,
+    pub(crate) payload: Digest,
 }
 
 /// The kind of a client's request.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum RequestKind {
+pub(crate) enum RequestKind {
     /// A command that is sent once.
     Propose(Digest),
     /// A command that the nodes recognize when it is repeated. The client can send the command
@@ -89,7 +89,7 @@ pub enum RequestKind {
 
 /// The outcome of one transmission of a request, as far as the client knows.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum CallOutcome {
+pub(crate) enum CallOutcome {
     /// The client got the result of its request.
     Answered,
     /// The request definitely had no effect.
@@ -100,7 +100,7 @@ pub enum CallOutcome {
 
 /// A request that the simulated operator of the cluster sends to a leader.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// A change of membership.
     Membership,
     /// A leadership transfer.
@@ -109,7 +109,7 @@ pub enum Operation {
 
 /// The outcome of an operator's request, as far as the operator knows.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum OperationOutcome {
+pub(crate) enum OperationOutcome {
     /// The operation was completed.
     Done,
     /// The operation was not begun.
@@ -120,8 +120,7 @@ pub enum OperationOutcome {
 
 /// Why a leader transfers its leadership.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-#[doc(alias = "TransferReason")]
-pub enum HandOver {
+pub(crate) enum TransferReason {
     /// The operator asked for the transfer, or for a shutdown of the leader.
     Asked,
     /// The leader's disk is slow, stuck or full.
@@ -130,8 +129,7 @@ pub enum HandOver {
 
 /// An event of a run.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum Event {
+pub(crate) enum Event {
     /// A node started and read its log and hard state from its disk.
     Started {
         /// The node.
@@ -230,7 +228,7 @@ pub enum Event {
         /// The node that is to become leader.
         to: NodeId,
         /// The reason for the transfer.
-        why: HandOver,
+        why: TransferReason,
     },
     /// A node lost its disk and everything on it. The node is not running.
     Wiped {
@@ -417,7 +415,7 @@ pub enum Event {
 /// Receives all events of a run, in order. A listener is not allowed to call the executor, the
 /// network or the nodes: an event is reported in the middle of a step, often while the network is
 /// locked, so such a call can deadlock.
-pub trait Listener: Send + Sync + 'static {
+pub(crate) trait Listener: Send + Sync + 'static {
     /// Called for each event. `now` is the virtual time; the clocks of the nodes can differ from
     /// it.
     fn event(&self, now: Duration, event: Event);

@@ -192,7 +192,7 @@ impl Executor {
 
     /// Does `work` in `process` after `delay`, in one step. If the process is dead by then, the
     /// work is dropped.
-    pub fn work_after(
+    pub(crate) fn work_after(
         &self,
         process: ProcessId,
         name: &str,
@@ -240,7 +240,7 @@ impl Executor {
 
     /// Returns whether a process was killed.
     #[must_use]
-    pub fn is_dead(&self, process: ProcessId) -> bool {
+    pub(crate) fn is_dead(&self, process: ProcessId) -> bool {
         self.lock().processes[process.0].is_dead
     }
 

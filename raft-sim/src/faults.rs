@@ -1,4 +1,4 @@
-//! The kinds of faults ([`Faults`]), and a single fault with its parameters ([`Fault`]).
+//! The kinds of faults ([`Faults`]), and a single fault with its parameters.
 
 use std::fmt;
 use std::time::Duration;
@@ -75,7 +75,7 @@ pub struct Faults {
 /// The names of most kinds of faults, as users type them on the command line. New kinds are not added here,
 /// because users' code might depend on the length of this array. Call [`Faults::names`] on [`Faults::all`]
 /// for the complete list.
-pub const KINDS: [&str; 12] = [
+pub(crate) const KINDS: [&str; 12] = [
     "kills",
     "power-losses",
     "pauses",
@@ -100,9 +100,6 @@ pub enum FaultsError {
         /// The unknown name.
         name: String,
     },
-    /// This error is no longer returned, because nodes now repair flipped bits.
-    #[error("bit_rot is not supported")]
-    BitRot,
     /// The clocks would drift more than [`CLOCK_DRIFT_PPM_MAX`].
     #[error("clocks that drift by {ppm} millionths: the maximum is {CLOCK_DRIFT_PPM_MAX}")]
     ClockDrift {
@@ -246,7 +243,7 @@ impl Faults {
 
 /// The node that a fault hits.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub(crate) enum Target {
     /// This node.
     Node(NodeId),
     /// The node that leads when the fault begins, or this node if there is no leader.
@@ -255,7 +252,7 @@ pub enum Target {
 
 /// The point at which a node crashes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub(crate) enum Moment {
     /// When the fault begins.
     Now,
     /// The node crashes after this many further steps. A step is one poll of a task of the node, or
@@ -267,7 +264,7 @@ pub enum Moment {
 
 /// A fault, with its parameters.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// A node crashes, and is started again when the fault ends.
     Crash {
         /// The node that crashes.
@@ -387,7 +384,7 @@ pub enum Fault {
 
 /// A kind of membership change.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub(crate) enum Change {
     /// Adds a node as a learner.
     AddLearner,
     /// Adds a node as a voter. It is a learner first.
@@ -410,7 +407,7 @@ pub enum Change {
 
 /// An additional event at the same time as a membership change.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Beside {
+pub(crate) enum Beside {
     /// Nothing else happens.
     Nothing,
     /// A second change is requested at the same moment.
@@ -421,22 +418,22 @@ pub enum Beside {
 
 /// A fault of a plan, with its times.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Planned {
+pub(crate) struct Planned {
     /// The fault's number among all faults that the seed draws. The option `--keep` selects faults
     /// by these numbers.
-    pub number: usize,
+    pub(crate) number: usize,
     /// The time from the start of the run to the start of the fault.
-    pub at: Duration,
+    pub(crate) at: Duration,
     /// How long the fault lasts.
-    pub lasts: Duration,
+    pub(crate) lasts: Duration,
     /// The fault.
-    pub fault: Fault,
+    pub(crate) fault: Fault,
 }
 
 impl Fault {
     /// Returns the name of the fault's kind, as used in the counts.
     #[must_use]
-    pub fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         match self {
             Fault::Crash { crash: Crash::Killed, .. } => "kill",
             Fault::Crash { crash: Crash::PowerLost, .. } => "power loss",

@@ -65,7 +65,7 @@ impl<I, O> Operation<I, O> {
 
     /// Returns whether the operation definitely never takes effect.
     #[must_use]
-    pub fn is_failed(&self) -> bool {
+    pub(crate) fn is_failed(&self) -> bool {
         match &self.ended {
             Some((_, Ended::Failed)) => true,
             Some((_, Ended::Answered(_) | Ended::Maybe)) | None => false,
@@ -74,7 +74,7 @@ impl<I, O> Operation<I, O> {
 
     /// Returns true if it is not known whether the operation takes effect.
     #[must_use]
-    pub fn is_unknown(&self) -> bool {
+    pub(crate) fn is_unknown(&self) -> bool {
         !self.is_failed() && self.answer().is_none()
     }
 }
@@ -130,14 +130,14 @@ impl<I, O> History<I, O> {
 
     /// Allows the answer of this operation to be stale: it can show any state that the service had
     /// before the answer.
-    pub fn may_be_stale(&mut self, id: OperationId) {
+    pub(crate) fn may_be_stale(&mut self, id: OperationId) {
         self.stale.insert(id);
     }
 
     /// Prepares a linearizability check that lets stale answers show any earlier state. Returns a copy of the
     /// history in which each operation that is allowed a stale answer begins at the start of the run.
     #[must_use]
-    pub fn with_stale_calls_first(&self) -> History<I, O>
+    pub(crate) fn with_stale_calls_first(&self) -> History<I, O>
     where
         I: Clone,
         O: Clone,

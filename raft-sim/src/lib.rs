@@ -100,7 +100,7 @@ pub mod observed;
 mod overload;
 pub mod plan;
 pub mod random;
-pub mod recorder;
+mod recorder;
 pub mod registers;
 mod report;
 pub mod runtime;
@@ -108,7 +108,7 @@ mod shrink;
 mod simulation;
 mod swarm;
 mod timeline;
-pub mod trace;
+mod trace;
 pub mod workload;
 
 pub use cluster::{Cluster, NodeSetup};

@@ -80,8 +80,11 @@ pub trait Model: Send + Sync + 'static {
     /// `unknown` contains the inputs of the operations with an unknown outcome, and `told` contains
     /// all answers of the history. Returns one input for each input in `unknown`: its replacement,
     /// or the same input.
-    #[doc(alias = "representatives")]
-    fn stand_ins(&self, unknown: &[&Self::Input], _told: &[&Self::Output]) -> Vec<Self::Input> {
+    fn representatives(
+        &self,
+        unknown: &[&Self::Input],
+        _told: &[&Self::Output],
+    ) -> Vec<Self::Input> {
         unknown.iter().map(|input| (*input).clone()).collect()
     }
 

@@ -37,7 +37,7 @@ use raft_rsm::transport::{Connector, Inbox, Service};
 use self::calls::{Call, ClientConnector};
 pub use self::conditions::{Conditions, Delay, Passage};
 pub use self::counters::NetworkCounters;
-pub use self::describe::describe;
+pub(crate) use self::describe::describe;
 pub(crate) use self::describe::is_state_checksum;
 pub use self::lies::Lie;
 use self::links::{Cause, Link};
@@ -51,11 +51,9 @@ use crate::random::Random;
 
 /// The network of one run. All clones refer to the same network.
 ///
-/// The seed decides about loss, delay and order. The network reports every packet ([`Event::Sent`],
-/// [`Event::Delivered`], [`Event::Lost`]) and every call of a client ([`Event::Asked`],
-/// [`Event::RequestArrived`], [`Event::CallEnded`]) to its listener. A packet that arrives twice is
-/// reported as delivered twice. A lost request or answer is also reported as [`Event::Lost`]. Its
-/// `ParcelId` then contains the same number as the `CallId` of the call.
+/// The seed decides about loss, delay and order. The network reports every packet and every call of a client as
+/// events. A packet that arrives twice is reported as delivered twice. A lost request or answer is reported like
+/// a lost packet, with the number of its call.
 #[derive(Clone)]
 pub struct Network {
     shared: Arc<Shared>,
@@ -139,7 +137,7 @@ enum Absence {
 impl Network {
     /// Creates a [reliable](Conditions::reliable) network without any nodes.
     #[must_use]
-    pub fn new(executor: Executor, random: Random, listener: Arc<dyn Listener>) -> Network {
+    pub(crate) fn new(executor: Executor, random: Random, listener: Arc<dyn Listener>) -> Network {
         let random = Generators {
             packets: random.fork("packets"),
             calls: random.fork("calls"),
@@ -196,7 +194,7 @@ impl Network {
     /// If the node was killed, its connections are closed: peers and waiting clients learn this after a
     /// delay, and later calls are refused. If the machine lost power, peers and clients are not notified, and
     /// calls to the node get no answer. In both cases, packets that the node sent earlier still arrive.
-    pub fn end_life(&self, node: NodeId, crash: Crash) {
+    pub(crate) fn end_life(&self, node: NodeId, crash: Crash) {
         self.end(node, None, crash);
     }
 

@@ -26,7 +26,7 @@ pub(crate) use self::ledger::Ledger;
 pub use self::ledger::Told;
 pub use self::machine::ObservedMachine;
 pub(crate) use self::refusals::{REFUSED_SNAPSHOTS, real_refusal};
-pub use self::storage::ObservedStorage;
+pub(crate) use self::storage::ObservedStorage;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -38,7 +38,7 @@ use crate::executor::Executor;
 
 /// Reports events of one node to the listener.
 #[derive(Clone)]
-pub struct Observer {
+pub(crate) struct Observer {
     node: NodeId,
     executor: Executor,
     listener: Arc<dyn Listener>,

@@ -20,14 +20,14 @@ const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The maximum number of members at the start.
-pub const NODES_MAX: usize = 9;
+pub(crate) const NODES_MAX: usize = 9;
 
 /// The number of spare nodes, which membership changes can add as members.
-pub const SPARES: usize = 2;
+pub(crate) const SPARES: usize = 2;
 
 /// The maximum duration of the faults. The limit bounds the memory of a plan, because all faults are drawn
 /// before the run.
-pub const DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The limits within which a seed's plan is drawn. If a number is `None`, the seed decides it.
 #[derive(Clone, Debug, PartialEq)]
@@ -45,7 +45,7 @@ pub struct Bounds {
     pub duration: Duration,
     /// The kinds of faults that can happen.
     pub faults: Faults,
-    /// If set, only the faults with these numbers ([`Planned::number`]) happen, and the seed's
+    /// If set, only the faults with these numbers (as a [`Plan`] prints them) happen, and the seed's
     /// other faults are left out.
     pub keep: Option<Vec<usize>>,
     /// Whether the settings of the nodes are drawn: protocol switches, limits, sizes of files and
@@ -109,13 +109,13 @@ pub struct Plan {
     /// The total number of operations that the clients make before the faults end.
     pub operations: usize,
     /// The average pause of a client between two operations.
-    pub pause: Duration,
+    pub(crate) pause: Duration,
     /// How long faults happen.
     pub duration: Duration,
     /// The conditions of the network while no fault changes them.
-    pub baseline: Conditions,
+    pub(crate) baseline: Conditions,
     /// The faults, in the order of their times.
-    pub faults: Vec<Planned>,
+    pub(crate) faults: Vec<Planned>,
 }
 
 impl Plan {
@@ -175,9 +175,15 @@ impl Plan {
 }
 
 impl Plan {
+    /// Returns the number of planned faults.
+    #[must_use]
+    pub fn fault_count(&self) -> usize {
+        self.faults.len()
+    }
+
     /// Returns the number of members at the start.
     #[must_use]
-    pub fn members(&self) -> usize {
+    pub(crate) fn members(&self) -> usize {
         self.setups.iter().filter(|setup| !setup.is_spare).count()
     }
 

@@ -26,7 +26,7 @@ pub struct Violation {
 pub type TraceTo = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The listener of a run, which keeps its digest, counts and first violation.
-pub struct Recorder {
+pub(crate) struct Recorder {
     inner: Mutex<Inner>,
 }
 
@@ -49,7 +49,7 @@ struct Inner {
 impl Recorder {
     /// Creates a recorder with these checkers. `trace` receives one line for each event.
     #[must_use]
-    pub fn new(checkers: Vec<Box<dyn Checker>>, trace: Option<TraceTo>) -> Recorder {
+    pub(crate) fn new(checkers: Vec<Box<dyn Checker>>, trace: Option<TraceTo>) -> Recorder {
         let inner = Inner {
             digest: Fnv::default(),
             events: 0,
@@ -82,23 +82,23 @@ impl Recorder {
 
     /// Returns the first violation, if there was one.
     #[must_use]
-    pub fn violation(&self) -> Option<Violation> {
+    pub(crate) fn violation(&self) -> Option<Violation> {
         self.lock().violation.clone()
     }
 
     /// Returns whether there was a violation.
     #[must_use]
-    pub fn is_violated(&self) -> bool {
+    pub(crate) fn is_violated(&self) -> bool {
         self.lock().violation.is_some()
     }
 
     /// Records a violation that was found outside the checkers. Only the first violation is kept.
-    pub fn violate(&self, now: Duration, checker: &str, problem: String) {
+    pub(crate) fn violate(&self, now: Duration, checker: &str, problem: String) {
         self.lock().violate(now, checker, problem);
     }
 
     /// Lets the checkers make their final checks, at the end of the run.
-    pub fn finish(&self, now: Duration) {
+    pub(crate) fn finish(&self, now: Duration) {
         let mut inner = self.lock();
         let mut checkers = std::mem::take(&mut inner.checkers);
         for checker in &mut checkers {
@@ -110,7 +110,7 @@ impl Recorder {
     }
 
     /// Ignores all later events, such as those of the run's cleanup.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut inner = self.lock();
         inner.is_closed = true;
         if let (Some(timeline), Some(violation)) = (&inner.timeline, &inner.violation) {
@@ -120,19 +120,19 @@ impl Recorder {
 
     /// Returns the digest of all events so far. Equal runs have equal digests.
     #[must_use]
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         self.lock().digest.digest()
     }
 
     /// Returns the number of events so far.
     #[must_use]
-    pub fn events(&self) -> u64 {
+    pub(crate) fn events(&self) -> u64 {
         self.lock().events
     }
 
     /// Returns the counts of what happened so far.
     #[must_use]
-    pub fn counts(&self) -> Counts {
+    pub(crate) fn counts(&self) -> Counts {
         self.lock().counts.clone()
     }
 
@@ -142,7 +142,7 @@ impl Recorder {
 
     /// Returns the commands in the order in which they were applied.
     #[must_use]
-    pub fn applications(&self) -> Applications {
+    pub(crate) fn applications(&self) -> Applications {
         self.lock().applications.clone()
     }
 

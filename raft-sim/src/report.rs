@@ -15,7 +15,7 @@ use crate::checkers::View;
 use crate::checkers::linearizability::Undecided;
 use crate::disk::DiskCounters;
 use crate::event::{
-    CallId, CallOutcome, Crash, Event, HandOver, Operation, OperationOutcome, RequestKind,
+    CallId, CallOutcome, Crash, Event, Operation, OperationOutcome, RequestKind, TransferReason,
 };
 use crate::network::NetworkCounters;
 
@@ -237,7 +237,9 @@ impl Counts {
             Event::Fault { kind, .. } => *self.faults.entry((*kind).to_owned()).or_default() += 1,
             Event::Wiped { .. } => self.membership.wiped += 1,
             Event::Readmitted { .. } => self.membership.readmitted += 1,
-            Event::HandingOver { why: HandOver::SickDisk, .. } => self.transfers.by_sick_disks += 1,
+            Event::HandingOver { why: TransferReason::SickDisk, .. } => {
+                self.transfers.by_sick_disks += 1
+            }
             Event::Operated { operation, outcome, .. } => {
                 let membership = &mut self.membership;
                 let transfers = &mut self.transfers;
@@ -251,7 +253,7 @@ impl Counts {
                 };
                 *count += 1;
             }
-            Event::HandingOver { why: HandOver::Asked, .. }
+            Event::HandingOver { why: TransferReason::Asked, .. }
             | Event::Configured { .. }
             | Event::Repairing { .. }
             | Event::StateSaving { .. }

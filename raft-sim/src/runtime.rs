@@ -39,7 +39,7 @@ impl Clock {
 
     /// Returns the true time that passes while the clock advances by `duration`, rounded up.
     #[must_use]
-    pub fn true_duration(&self, duration: Duration) -> Duration {
+    pub(crate) fn true_duration(&self, duration: Duration) -> Duration {
         nanos((duration.as_nanos() * MILLION).div_ceil(self.rate()).saturating_add(1))
     }
 

@@ -236,7 +236,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
     ///
     /// # Errors
     /// A checker found a violation, or [`Simulation::watched_by`] named an unknown checker.
-    pub fn run_plan(self, plan: &Plan) -> Result<Report, Failure> {
+    pub(crate) fn run_plan(self, plan: &Plan) -> Result<Report, Failure> {
         self.carry_out(plan, |_| ())
     }
 
@@ -288,7 +288,7 @@ impl Settings {
         let draws_witness = program.is_built_in() && self.bounds.draws_settings;
         let plan = &if draws_witness { plan.clone().with_drawn_witness() } else { plan.clone() };
         let is_watching = is_watching(self.watched_by)?;
-        let mut checkers = checkers::all_with(budgets(&plan.setups), OPERATION_MAX);
+        let mut checkers = checkers::all(budgets(&plan.setups), OPERATION_MAX);
         checkers.retain(|checker| is_watching(checker.name()));
         let trace = self.trace.clone();
         let run = Run::new(plan, checkers, program, self.trace, self.timeline);
@@ -441,7 +441,7 @@ impl Settings {
         plan.setups.iter_mut().for_each(set_up);
         plan.baseline = crate::network::Conditions::reliable();
         let is_watching = is_watching(self.watched_by)?;
-        let mut checkers = checkers::all_with(budgets(&plan.setups), Duration::MAX);
+        let mut checkers = checkers::all(budgets(&plan.setups), Duration::MAX);
         checkers.retain(|checker| is_watching(checker.name()));
         let run = Run::new(&plan, checkers, program, self.trace, self.timeline);
         run.cluster.start_all();

@@ -6,19 +6,19 @@ use raft_rsm::Status;
 use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId, Role};
 
 use crate::event::{
-    CallOutcome, Crash, Event, HandOver, OWN_PROCESS, OperationOutcome, RequestKind,
+    CallOutcome, Crash, Event, OWN_PROCESS, OperationOutcome, RequestKind, TransferReason,
 };
 use crate::network::describe;
 
 /// Formats a virtual time, in seconds.
 #[must_use]
-pub fn time(at: Duration) -> String {
+pub(crate) fn time(at: Duration) -> String {
     format!("{:>11.6}", at.as_secs_f64())
 }
 
 /// Formats an event as one line.
 #[must_use]
-pub fn line(event: &Event) -> String {
+pub(crate) fn line(event: &Event) -> String {
     match event {
         Event::Started { node, hard_state, start, last, .. } => {
             let vote = hard_state
@@ -122,8 +122,8 @@ pub fn line(event: &Event) -> String {
         }
         Event::HandingOver { node, to, why } => {
             let why = match why {
-                HandOver::Asked => "as requested",
-                HandOver::SickDisk => "because its disk is slow or stuck",
+                TransferReason::Asked => "as requested",
+                TransferReason::SickDisk => "because its disk is slow or stuck",
             };
             format!("node {node}: transfers leadership to node {to}, {why}")
         }
@@ -151,7 +151,7 @@ pub fn line(event: &Event) -> String {
 
 /// Formats the voters and learners of a configuration.
 #[must_use]
-pub fn members(configuration: &Configuration) -> String {
+pub(crate) fn members(configuration: &Configuration) -> String {
     let names = |set: &[Member]| {
         let names: Vec<String> = set.iter().map(|member| member.id.to_string()).collect();
         names.join(" ")

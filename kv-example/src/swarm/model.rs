@@ -198,7 +198,7 @@ impl raft_sim::model::Model for Model {
         }
     }
 
-    fn stand_ins(&self, unknown: &[&Request], told: &[&Reply]) -> Vec<Request> {
+    fn representatives(&self, unknown: &[&Request], told: &[&Reply]) -> Vec<Request> {
         let of_keys = unknown.iter().map(|input| match input {
             Request::Key(request) => Some(request),
             Request::Transact { .. } | Request::ReadTogether | Request::Beside(_) => None,
@@ -216,7 +216,7 @@ impl raft_sim::model::Model for Model {
                 | Reply::Done => None,
             })
             .collect();
-        self.one.stand_ins(&of_keys, &told).into_iter().map(Request::Key).collect()
+        self.one.representatives(&of_keys, &told).into_iter().map(Request::Key).collect()
     }
 }
 

@@ -25,40 +25,27 @@ const PACKET_BYTES: usize = 256;
 
 /// The limits of a run.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Budgets {
+pub(crate) struct Budgets {
     /// The greatest length of a packet, in bytes. If a single command exceeds this limit, a packet with this
     /// command or with its answer is allowed to exceed it too.
-    pub packet_bytes_max: usize,
+    pub(crate) packet_bytes_max: usize,
     /// The greatest size of a node's log on disk at the end of the run, in bytes. The limit only applies to
     /// members, and only if all faults have ended. A node with a large snapshot lets its log grow further
     /// before it takes the next snapshot. So the checker raises the limit to the size of the snapshot image
     /// times ([`Options::snapshot_log_ratio`] + 1), if that product is greater.
-    pub log_bytes_max: u64,
+    pub(crate) log_bytes_max: u64,
     /// A node holds the end of its log in memory. This is the greatest size of that part, in bytes. The
     /// checker adds room for the longest command, because an entry cannot be split.
-    pub tail_bytes_max: u64,
+    pub(crate) tail_bytes_max: u64,
     /// The greatest number of heartbeats that a leader sends to one peer within a second. Heartbeats that
     /// only announce a commit index do not count. A read or a new configuration can cause an extra heartbeat
     /// to every peer, so the limit grows by one for each such event in the last two seconds.
-    pub heartbeats_a_second_max: usize,
-}
-
-impl Budgets {
-    /// No limits.
-    #[must_use]
-    pub fn none() -> Budgets {
-        Budgets {
-            packet_bytes_max: usize::MAX,
-            log_bytes_max: u64::MAX,
-            tail_bytes_max: u64::MAX,
-            heartbeats_a_second_max: usize::MAX,
-        }
-    }
+    pub(crate) heartbeats_a_second_max: usize,
 }
 
 /// Checks the limits of [`Budgets`].
 #[derive(Debug)]
-pub struct BudgetsChecker {
+pub(crate) struct BudgetsChecker {
     budgets: Budgets,
     /// The greatest [`Options::snapshot_log_ratio`] of the nodes.
     snapshot_log_ratio: u32,
@@ -107,7 +94,7 @@ impl BudgetsChecker {
 
     /// Creates a checker of these limits, for nodes with the default [`Options::snapshot_log_ratio`].
     #[must_use]
-    pub fn new(budgets: Budgets) -> BudgetsChecker {
+    pub(crate) fn new(budgets: Budgets) -> BudgetsChecker {
         BudgetsChecker {
             budgets,
             snapshot_log_ratio: Options::new(NodeId(1)).snapshot_log_ratio,

@@ -19,7 +19,7 @@ use crate::event::Event;
 
 /// Compares the state that a restarted node reads from its disk with the acknowledged state.
 #[derive(Debug, Default)]
-pub struct Durability {
+pub(crate) struct Durability {
     /// The latest term and commit index of each node. A start resets the commit index to 0.
     nodes: BTreeMap<NodeId, (Term, LogIndex)>,
     /// The terms that each node has led since its start.

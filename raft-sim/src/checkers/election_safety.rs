@@ -18,7 +18,7 @@ use crate::event::Event;
 /// A node counts as a leader if it reports that role, or if it sends messages that only a leader
 /// sends.
 #[derive(Debug, Default)]
-pub struct ElectionSafety {
+pub(crate) struct ElectionSafety {
     leaders: BTreeMap<Term, NodeId>,
     /// The incarnation in the messages of each term's leader. An incarnation identifies a data
     /// directory, so it distinguishes two machines that run with the same node ID.

@@ -16,7 +16,7 @@ use crate::event::{CallId, CallOutcome, Digest, Event, RequestKind};
 /// differ, because equal commands share their counts. If one of two equal commands is applied twice and the
 /// other never, the counts still look right.
 #[derive(Debug, Default)]
-pub struct ExactlyOnce {
+pub(crate) struct ExactlyOnce {
     commands: BTreeMap<Digest, Count>,
     calls: BTreeMap<CallId, Sent>,
     /// The commands that have an idempotency key or belong to a session, so that a node recognizes a retry.

@@ -17,7 +17,7 @@ use crate::event::{EntrySummary, Event};
 /// checks that each entry of the leader's own term has a higher index than the last entry that the leader had
 /// at its election.
 #[derive(Debug, Default)]
-pub struct LeaderAppendOnly {
+pub(crate) struct LeaderAppendOnly {
     leads: BTreeMap<NodeId, Lead>,
     /// The latest vote request of each node: its term, and the last entry of the node's log at that
     /// time.

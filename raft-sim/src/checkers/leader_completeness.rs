@@ -14,7 +14,7 @@ use crate::event::Event;
 /// Checks that a new leader has all entries known to be committed in earlier terms, and that a
 /// leader never overwrites a committed entry.
 #[derive(Copy, Clone, Debug)]
-pub struct LeaderCompleteness;
+pub(crate) struct LeaderCompleteness;
 
 impl LeaderCompleteness {
     fn elected(view: &View, node: NodeId, term: Term, last: EntryId) -> Result<(), String> {

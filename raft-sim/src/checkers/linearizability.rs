@@ -12,7 +12,7 @@
 //!
 //! Operations on different keys are checked separately (P-compositionality, Horn and Kroening
 //! 2015). For each key, the checker first tries the order in which the state machines applied the
-//! commands, if it is known ([`check_with`]). This order usually explains all answers. Otherwise a
+//! commands, if it is known. This order usually explains all answers. Otherwise a
 //! search builds an order from the front, after Wing and Gong (1993). The search goes through the
 //! answers in the order of their times:
 //!
@@ -57,7 +57,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 
-pub use self::log_order::Applications;
+pub(crate) use self::log_order::Applications;
 use self::search::{AtOnce, Found, Search};
 use self::timeline::{OperationOf, Timeline};
 pub use self::violation::{Reached, Shown, Violation};
@@ -67,7 +67,7 @@ use crate::model::Model;
 /// The number of steps after which [`check`] gives up a search. [`check_within`] defines a step.
 /// Each key takes at most two searches. Two searches of this length need a few seconds, and around
 /// a hundred megabytes of memory in addition to the states.
-pub const STEPS_MAX: u64 = 10_000_000;
+pub(crate) const STEPS_MAX: u64 = 10_000_000;
 
 /// A map with the same hashes in each run, so that a run can be repeated exactly.
 type FixedHashMap<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
@@ -101,8 +101,8 @@ pub struct Undecided {
     pub is_order_refuted: bool,
 }
 
-/// Checks a history against a model. Each search takes at most [`STEPS_MAX`] steps: see
-/// [`check_within`].
+/// Checks a history against a model. A search that would take more than a few seconds ends as
+/// [`Verdict::Undecided`].
 ///
 /// # Panics
 /// If the model contradicts itself: [`Model::may_change`] is false for an operation that changes a
@@ -119,7 +119,7 @@ pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>) -> Ver
 ///
 /// # Panics
 /// As for [`check`].
-pub fn check_within<M: Model>(
+pub(crate) fn check_within<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,
     steps_max: u64,
@@ -133,7 +133,7 @@ pub fn check_within<M: Model>(
 ///
 /// # Panics
 /// As for [`check`].
-pub fn check_with<M: Model>(
+pub(crate) fn check_with<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,
     applications: &Applications,

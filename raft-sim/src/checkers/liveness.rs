@@ -16,11 +16,11 @@ use crate::event::Event;
 /// The longest time that the cluster is allowed to take to elect a leader after all faults have ended, in
 /// virtual time. Each operation that begins after this period must be answered, unless a node is still
 /// catching up.
-pub const LEADER_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Checks how long clients wait, and how long the cluster has no leader.
 #[derive(Debug)]
-pub struct Liveness {
+pub(crate) struct Liveness {
     operation_max: Duration,
     /// The operation that each client waits for, with its start time.
     waiting: BTreeMap<u64, (Duration, String)>,
@@ -41,7 +41,7 @@ pub struct Liveness {
 impl Liveness {
     /// Creates a checker that allows each operation at most `operation_max`.
     #[must_use]
-    pub fn new(operation_max: Duration) -> Liveness {
+    pub(crate) fn new(operation_max: Duration) -> Liveness {
         Liveness {
             operation_max,
             waiting: BTreeMap::new(),

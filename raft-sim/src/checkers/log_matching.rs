@@ -16,7 +16,7 @@ use crate::event::{Digest, EntrySummary, Event};
 /// Checks that an entry has the same payload and the same predecessor in every log. By induction,
 /// all entries before it are the same too.
 #[derive(Debug, Default)]
-pub struct LogMatching {
+pub(crate) struct LogMatching {
     entries: BTreeMap<EntryId, KnownEntry>,
 }
 

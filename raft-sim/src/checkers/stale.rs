@@ -12,21 +12,21 @@ use crate::model::Model;
 
 /// An answered stale read: the node that served it, and the times of the call and of the answer.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct StaleRead {
+pub(crate) struct StaleRead {
     /// The node that answered.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The life of the node: the number of its current process, which changes with each restart.
-    pub life: u64,
+    pub(crate) life: u64,
     /// The position of the call in the history: the number of earlier events. An event is the call
     /// or the end of an operation.
-    pub called: u64,
+    pub(crate) called: u64,
     /// The position of the answer in the history, counted like `called`.
-    pub ended: u64,
+    pub(crate) ended: u64,
 }
 
 /// The answers to stale reads, by node, life and key. A node begins a new life with each restart.
 #[derive(Clone, Debug, Default)]
-pub struct StaleReads {
+pub(crate) struct StaleReads {
     /// Each read, with the version of the state that its answer shows.
     reads: BTreeMap<(NodeId, u64, String), Vec<(StaleRead, u64)>>,
 }
@@ -34,7 +34,7 @@ pub struct StaleReads {
 impl StaleReads {
     /// Records the answer to a stale read, if the model can tell which version of the state the
     /// answer shows.
-    pub fn add<M: Model>(
+    pub(crate) fn add<M: Model>(
         &mut self,
         model: &M,
         input: &M::Input,
@@ -56,7 +56,7 @@ impl StaleReads {
     ///
     /// # Errors
     /// A later answer showed an older version. The text names the node, the key and both versions.
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         for ((node, _, key), reads) in &self.reads {
             for (later, version) in reads {
                 let before = reads.iter().filter(|(earlier, _)| earlier.ended <= later.called);

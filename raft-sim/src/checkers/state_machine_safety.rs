@@ -20,7 +20,7 @@ pub(crate) const SUSPECTED_CHANGE: &str = "suspected change";
 
 /// Compares the entries that the nodes apply, across restarts.
 #[derive(Debug, Default)]
-pub struct StateMachineSafety {
+pub(crate) struct StateMachineSafety {
     applied: BTreeMap<LogIndex, Applied>,
     /// For each node: the index of the last entry that its state machine has applied or restored
     /// from a snapshot.

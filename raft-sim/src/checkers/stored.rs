@@ -8,39 +8,39 @@ use crate::event::{EntrySummary, Event};
 
 /// A log as the node wrote it.
 #[derive(Clone, Debug, Default)]
-pub struct Log {
+pub(crate) struct Log {
     /// The entry before the first one in `entries`. The log is compacted up to and including this
     /// entry.
-    pub start: EntryId,
+    pub(crate) start: EntryId,
     /// The entries by index.
-    pub entries: BTreeMap<LogIndex, EntrySummary>,
+    pub(crate) entries: BTreeMap<LogIndex, EntrySummary>,
 }
 
 /// The state that a node has written to its disk.
 #[derive(Clone, Debug, Default)]
-pub struct Stored {
+pub(crate) struct Stored {
     /// The state after all writes that the disk has acknowledged.
-    pub durable: State,
+    pub(crate) durable: State,
     /// The write in progress. After a crash, the disk holds all of this write or nothing of it.
-    pub writing: Option<Writing>,
+    pub(crate) writing: Option<Writing>,
     /// The log including the write in progress.
-    pub log: Log,
+    pub(crate) log: Log,
 }
 
 /// The log and the hard state at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct State {
+pub(crate) struct State {
     /// The hard state.
-    pub hard_state: HardState,
+    pub(crate) hard_state: HardState,
     /// The log.
-    pub log: Log,
+    pub(crate) log: Log,
 }
 
 /// A write to a node's disk, without the payloads of the entries.
 #[derive(Clone, Debug)]
-pub struct Writing {
+pub(crate) struct Writing {
     /// The ID of the write.
-    pub id: WriteId,
+    pub(crate) id: WriteId,
     reset: Option<EntryId>,
     compact: Option<EntryId>,
     entries: Vec<EntrySummary>,
@@ -198,7 +198,7 @@ impl Log {
     /// The ID of the entry at `index`. The index can also be that of `start`, the last compacted
     /// entry. Returns `None` if the log has no ID for this index.
     #[must_use]
-    pub fn id(&self, index: LogIndex) -> Option<EntryId> {
+    pub(crate) fn id(&self, index: LogIndex) -> Option<EntryId> {
         if index == self.start.index {
             return Some(self.start);
         }
@@ -212,7 +212,7 @@ impl Log {
 
     /// The index of the last entry, or of `start` if there are no entries.
     #[must_use]
-    pub fn end(&self) -> LogIndex {
+    pub(crate) fn end(&self) -> LogIndex {
         self.entries.last_key_value().map_or(self.start.index, |(index, _)| *index)
     }
 

@@ -12,7 +12,7 @@ use crate::event::{EntrySummary, Event};
 
 /// The state of a cluster, as the events so far show it.
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub(crate) struct View {
     /// For each node: the state of its disk when the disk was last copied.
     copies: BTreeMap<NodeId, Stored>,
     nodes: BTreeMap<NodeId, NodeView>,
@@ -26,70 +26,70 @@ pub struct View {
 
 /// The state of a node, as the events so far show it.
 #[derive(Clone, Debug)]
-pub struct NodeView {
+pub(crate) struct NodeView {
     /// Whether the node is running.
-    pub is_running: bool,
+    pub(crate) is_running: bool,
     /// The node's role.
-    pub role: Role,
+    pub(crate) role: Role,
     /// The node's term.
-    pub term: Term,
+    pub(crate) term: Term,
     /// The node's commit index.
-    pub commit: LogIndex,
+    pub(crate) commit: LogIndex,
     /// The index up to which the node's state machine has applied the log.
-    pub applied: LogIndex,
+    pub(crate) applied: LogIndex,
     /// The last entry of the node's log, as the node reports it.
-    pub last: EntryId,
+    pub(crate) last: EntryId,
     /// The size of the node's log on disk, in bytes.
-    pub log_bytes: u64,
+    pub(crate) log_bytes: u64,
     /// The size of the node's newest snapshot image, in bytes; 0 while it is unknown.
-    pub image_bytes: u64,
+    pub(crate) image_bytes: u64,
     /// The incarnation that the node uses in its messages.
-    pub incarnation: Incarnation,
+    pub(crate) incarnation: Incarnation,
     /// The latest configuration in the node's log.
-    pub configuration: Configuration,
+    pub(crate) configuration: Configuration,
     /// Whether the node has lost its disk and has not been readmitted since.
-    pub is_wiped: bool,
+    pub(crate) is_wiped: bool,
     /// The state that the node has written to its disk.
-    pub stored: Stored,
+    pub(crate) stored: Stored,
 }
 
 /// A committed entry.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub(crate) struct Committed {
     /// The entry.
-    pub entry: EntrySummary,
+    pub(crate) entry: EntrySummary,
     /// The term of the first node that reported the entry as applied. The entry was committed in
     /// this term or an earlier one.
-    pub known_in: Term,
+    pub(crate) known_in: Term,
 }
 
 impl View {
     /// The state of a node; `None` if the node was never started.
     #[must_use]
-    pub fn node(&self, id: NodeId) -> Option<&NodeView> {
+    pub(crate) fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.get(&id)
     }
 
     /// All nodes that were ever started.
-    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeView)> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeView)> {
         self.nodes.iter().map(|(id, node)| (*id, node))
     }
 
     /// The committed entries that are known from the events, by index.
     #[must_use]
-    pub fn committed(&self) -> &BTreeMap<LogIndex, Committed> {
+    pub(crate) fn committed(&self) -> &BTreeMap<LogIndex, Committed> {
         &self.committed
     }
 
     /// The greatest commit index that any node has reported.
     #[must_use]
-    pub fn commit(&self) -> LogIndex {
+    pub(crate) fn commit(&self) -> LogIndex {
         self.commit
     }
 
     /// The running node that is leader. If there are several, the one with the latest term.
     #[must_use]
-    pub fn leader(&self) -> Option<(NodeId, &NodeView)> {
+    pub(crate) fn leader(&self) -> Option<(NodeId, &NodeView)> {
         let leaders = self.nodes().filter(|(_, node)| node.is_running && node.role == Role::Leader);
         leaders.max_by_key(|(_, node)| node.term)
     }
@@ -97,7 +97,7 @@ impl View {
     /// Returns the members in the leader's configuration. If there is no leader, or its
     /// configuration is unknown, returns all nodes.
     #[must_use]
-    pub fn members(&self) -> Vec<(NodeId, &NodeView)> {
+    pub(crate) fn members(&self) -> Vec<(NodeId, &NodeView)> {
         let configuration = self.leader().map(|(_, leader)| &leader.configuration);
         let known = configuration.filter(|configuration| !configuration.voters().is_empty());
         self.nodes().filter(|(id, _)| known.is_none_or(|known| known.contains(*id))).collect()

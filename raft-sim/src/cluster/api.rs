@@ -10,11 +10,10 @@ use raft_rsm::{Client, ClientOptions, Options, Runtime, StateMachine, Status};
 
 use super::{AnyCluster, NodeSetup, NodeTask, Replica};
 use crate::disk::Disk;
-use crate::event::{Crash, Listener};
+use crate::event::Crash;
 use crate::executor::{Executor, ProcessId, Sleep, WORLD};
 use crate::network::Network;
 use crate::observed::Told;
-use crate::random::Random;
 
 /// The nodes of a run. All clones refer to the same cluster.
 pub struct Cluster<M: StateMachine> {
@@ -26,20 +25,6 @@ impl<M: StateMachine> Cluster<M> {
     /// The nodes of `any` must run the state machine `M`.
     pub(crate) fn of(any: AnyCluster) -> Cluster<M> {
         Cluster { any, machine: PhantomData }
-    }
-
-    /// Creates a cluster of nodes that are not started yet.
-    #[must_use]
-    pub fn new(
-        executor: Executor,
-        network: Network,
-        listener: Arc<dyn Listener>,
-        machine: Arc<dyn Fn() -> M + Send + Sync>,
-        random: Random,
-        setups: Vec<NodeSetup>,
-    ) -> Cluster<M> {
-        let program = Arc::new(machine);
-        Cluster::of(AnyCluster::new(executor, network, listener, program, random, setups))
     }
 
     /// Returns the ids of all nodes, running or not, in ascending order.

@@ -58,7 +58,8 @@ impl AnyCluster {
     pub(crate) fn listening(&self, id: NodeId) -> Option<(Identity, u64)> {
         let (identity, process) =
             self.ports().nodes.get(&id).map(|it| (it.identity, it.process))?;
-        Some((identity, self.life(id)?)).filter(|_| self.process(id) == Some(process))
+        let life = self.life(id)?;
+        (self.process(id) == Some(process)).then_some((identity, life))
     }
 
     /// Returns a random generator that depends on the node, the purpose and the current time.

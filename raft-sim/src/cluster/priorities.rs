@@ -7,7 +7,7 @@ use raft_rsm::Status;
 use raft_rsm::raft_core::{Member, NodeId};
 
 use super::AnyCluster;
-use crate::event::{Event, HandOver};
+use crate::event::{Event, TransferReason};
 use crate::report::{HAND_OVER, WITNESS_HAND_OVER};
 
 /// The share of the runs with priorities.
@@ -69,7 +69,7 @@ impl AnyCluster {
             self.emit(Event::Fault { kind: HAND_OVER, what: format!("node {node} to node {to}") });
             self.emit(Event::FaultEnded { kind: HAND_OVER });
         } else {
-            let why = if was_asked { HandOver::Asked } else { HandOver::SickDisk };
+            let why = if was_asked { TransferReason::Asked } else { TransferReason::SickDisk };
             self.emit(Event::HandingOver { node, to, why });
         }
     }

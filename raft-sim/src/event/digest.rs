@@ -5,8 +5,8 @@ use raft_rsm::raft_core::{EntryId, HardState, LogIndex, NodeId, Role};
 use raft_rsm::Consistency;
 
 use super::{
-    CallOutcome, Crash, Digest, EntrySummary, Event, HandOver, Operation, OperationOutcome,
-    RequestKind,
+    CallOutcome, Crash, Digest, EntrySummary, Event, Operation, OperationOutcome, RequestKind,
+    TransferReason,
 };
 
 impl Digest {
@@ -29,7 +29,7 @@ impl Digest {
 
 /// A hasher that takes bytes piece by piece.
 #[derive(Copy, Clone, Debug)]
-pub struct Fnv(u64);
+pub(crate) struct Fnv(u64);
 
 impl Default for Fnv {
     fn default() -> Fnv {
@@ -39,7 +39,7 @@ impl Default for Fnv {
 
 impl Fnv {
     /// Adds bytes. The length of each piece is part of the digest.
-    pub fn write(&mut self, bytes: &[u8]) {
+    pub(crate) fn write(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks::<8>();
         for word in words {
             self.mix_word(u64::from_le_bytes(*word));
@@ -51,7 +51,7 @@ impl Fnv {
     }
 
     /// Adds a number.
-    pub fn write_u64(&mut self, number: u64) {
+    pub(crate) fn write_u64(&mut self, number: u64) {
         // This has the same result as `write` with the number's eight bytes.
         self.mix_word(number);
         self.mix(8);
@@ -68,7 +68,7 @@ impl Fnv {
 
     /// Returns the digest of everything that was added so far.
     #[must_use]
-    pub fn digest(&self) -> Digest {
+    pub(crate) fn digest(&self) -> Digest {
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         Digest(z ^ (z >> 31))
@@ -239,8 +239,8 @@ impl Event {
                 head(to, 26, *node);
                 to.write_u64(successor.0);
                 to.write_u64(match why {
-                    HandOver::Asked => 0,
-                    HandOver::SickDisk => 1,
+                    TransferReason::Asked => 0,
+                    TransferReason::SickDisk => 1,
                 });
             }
             Event::Repairing { node, .. } => head(to, 40, *node),

@@ -141,7 +141,7 @@ impl World {
     }
 
     /// Waits until each group has had a period without Raft messages: no elections, heartbeats or entries.
-    pub async fn await_no_messages(&self, groups: &[GroupId]) {
+    pub(crate) async fn await_no_messages(&self, groups: &[GroupId]) {
         self.await_none(groups, Duration::from_millis(400), SETTLES_WITHIN, |it| it.messages).await;
     }
 

@@ -47,8 +47,7 @@ pub struct Setup {
     pub busy_for: Duration,
     /// The size of the *crowd*: additional groups that get no commands.
     pub crowd: u64,
-    /// Whether the hosts have healing. If false, they imitate an earlier release, which leaves lost replicas
-    /// to the operator.
+    /// Whether the hosts have healing. If false, they leave lost replicas to the operator.
     pub heals: bool,
     /// If set, only the faults with these numbers happen.
     pub keep: Option<BTreeSet<usize>>,
@@ -85,9 +84,10 @@ impl Setup {
     pub fn draw(seed: u64) -> Setup {
         let mut random = Random::new(seed).fork("setup");
         let hosts = random.within(3..6);
+        let unreliable = NodeId(1 + random.within(0..hosts));
         let mut setup = Setup {
             seed,
-            unreliable: Some(NodeId(1 + random.within(0..hosts))).filter(|_| random.chance(0.6)),
+            unreliable: random.chance(0.6).then_some(unreliable),
             upgrades: random.chance(0.3),
             segment_bytes: 1024 * random.choose(&[4, 4, 16, 64]),
             snapshot_log_bytes: *random.choose(&[200, 500, 500, 5000]),

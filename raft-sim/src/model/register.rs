@@ -154,7 +154,11 @@ where
     /// If several puts of unknown outcome expect the same version, and no get returned their
     /// values, no answer shows which of them took effect. So they are all replaced by puts of the
     /// same value, and the checker only has to count them.
-    fn stand_ins(&self, unknown: &[&Request<K, V>], told: &[&Reply<V>]) -> Vec<Request<K, V>> {
+    fn representatives(
+        &self,
+        unknown: &[&Request<K, V>],
+        told: &[&Reply<V>],
+    ) -> Vec<Request<K, V>> {
         let mut read = FixedHashSet::default();
         for reply in told {
             if let Reply::Value(Some((version, value))) = reply {
@@ -162,7 +166,7 @@ where
             }
         }
         let mut unread = BTreeMap::new();
-        let stand_in = |input: &&Request<K, V>| match input {
+        let representative = |input: &&Request<K, V>| match input {
             Request::Put { key, value, version }
                 if !read.contains(&(version.saturating_add(1), value)) =>
             {
@@ -171,7 +175,7 @@ where
             }
             Request::Put { .. } | Request::Get { .. } | Request::Delete { .. } => (*input).clone(),
         };
-        unknown.iter().map(stand_in).collect()
+        unknown.iter().map(representative).collect()
     }
 
     fn describe_state(&self, state: &Option<(u64, V)>) -> String {
@@ -246,13 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn stand_ins_merge_puts_of_never_read_values() {
+    fn representatives_merge_puts_of_never_read_values() {
         let model = VersionedStore::<char, u64>::new();
         let read = Reply::Value(Some((2, 7)));
         let unknown = [put(5, 1), put(6, 1), put(7, 1), put(7, 0), put(8, 0), delete(None)];
-        let stand_ins = model.stand_ins(&unknown.each_ref(), &[&read]);
+        let representatives = model.representatives(&unknown.each_ref(), &[&read]);
         assert_eq!(
-            stand_ins,
+            representatives,
             [put(5, 1), put(5, 1), put(7, 1), put(7, 0), put(7, 0), delete(None)]
         );
     }

@@ -9,7 +9,7 @@ const TAG_SHIFT: u32 = 56;
 /// Formats a packet as one line, without its sender and receiver: `AppendEntries t3 after 7.2 +4
 /// commit 6`. `t3` is the term, and `7.2` the entry with index 7 and term 2.
 #[must_use]
-pub fn describe(packet: &Packet) -> String {
+pub(crate) fn describe(packet: &Packet) -> String {
     match packet {
         Packet::Raft(envelope) => message(envelope),
         Packet::SnapshotChunk(chunk) => {

@@ -26,7 +26,7 @@ const RESTART: &str = "restart from a bookmark";
 
 const STALL_PROBABILITY: f64 = 0.02;
 
-/// A user's state machine that reports to an [`Observer`] what it applies and restores. The inner
+/// A user's state machine that reports to the simulator what it applies and restores. The inner
 /// machine is shared, so that the simulator can read its state between two steps.
 #[derive(Debug)]
 pub struct ObservedMachine<M> {
@@ -56,7 +56,7 @@ pub struct ObservedMachine<M> {
 impl<M> ObservedMachine<M> {
     /// Wraps `machine`.
     #[must_use]
-    pub fn new(machine: Arc<Mutex<M>>, observer: Observer) -> ObservedMachine<M> {
+    pub(crate) fn new(machine: Arc<Mutex<M>>, observer: Observer) -> ObservedMachine<M> {
         ObservedMachine {
             machine,
             observer,

@@ -211,7 +211,7 @@ impl Restores {
         let wall_time = WALL_ORIGIN + *elapsed;
         let mut lineage = self.lineages[place].restored(backup, wall_time);
         let budgets = budgets(&plan.setups).after_restore(self.longest);
-        let checkers = checkers::all_with(budgets, OPERATION_MAX);
+        let checkers = checkers::all(budgets, OPERATION_MAX);
         let checkers = checkers.into_iter().map(|checker| lineage.adapt(checker, backup)).collect();
         let trace = self.trace.clone().map(|trace| -> TraceTo {
             let number = self.lineages.len();

@@ -25,7 +25,7 @@ fn violated<W: Workload>(subject: &Subject<W>, seed: u64, bounds: &Bounds) -> Op
 fn are_made_small<W: Workload>(subject: &Subject<W>, bounds: &Bounds) {
     // The first failing run from seed 1,010 takes less time to shrink.
     let plans = (quick_or_full(1_010, 1_000)..1_400).map(|seed| Plan::draw(seed, bounds).unwrap());
-    let large = plans.filter(|plan| plan.faults.len() >= 5 && plan.setups.len() >= 5);
+    let large = plans.filter(|plan| plan.fault_count() >= 5 && plan.setups.len() >= 5);
     let found = large.filter_map(|plan| violated(subject, plan.seed, bounds).map(|v| (plan, v)));
     // A client may also wait too long because several outages add up. Such a run needs them all.
     let found = found.filter(|(_, found)| found.violation.checker != "liveness");
@@ -49,7 +49,7 @@ fn made_small<W: Workload>(
 
     println!("{plan}\n{found}\nafter {} tries\n{}\n{}", shrunk.tries, shrunk.plan, shrunk.violated);
     assert_eq!(shrunk.violated.violation.checker, found.violation.checker);
-    assert!(shrunk.plan.faults.len() <= plan.faults.len() / 2);
+    assert!(shrunk.plan.fault_count() <= plan.fault_count() / 2);
     assert!(shrunk.plan.setups.len() <= plan.setups.len());
     assert!(shrunk.plan.clients <= plan.clients);
     assert!(shrunk.plan.operations <= plan.operations);

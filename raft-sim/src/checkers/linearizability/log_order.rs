@@ -20,7 +20,7 @@ use crate::model::Model;
 /// The commands of a run in the order of the log, each recorded when the first node applies it. A
 /// recorded command takes 16 bytes.
 #[derive(Clone, Debug, Default)]
-pub struct Applications {
+pub(crate) struct Applications {
     applications: Vec<Application>,
     /// The greatest index that a node has applied.
     last: LogIndex,
@@ -51,15 +51,14 @@ impl Applications {
         }
     }
 
-    /// The number of applied commands.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
         self.applications.len()
     }
 
     /// Whether no command was applied.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.applications.is_empty()
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct Answered<'h, M: Model + ?Sized> {
 /// They are interchangeable except for the times of their calls. So the search can assume that they
 /// take effect in the order of their calls, and only has to find how many of them took effect.
 pub(super) struct Unknown<'h, M: Model + ?Sized> {
-    /// The input that the search uses for all these operations: see [`Model::stand_ins`].
+    /// The input that the search uses for all these operations: see [`Model::representatives`].
     pub(super) input: M::Input,
     /// The operations in the order of their calls, each with the first position (see [`Timeline`])
     /// at which it can take effect.
@@ -104,11 +104,11 @@ impl<'h, M: Model + ?Sized> Timeline<'h, M> {
             .collect();
         let inputs: Vec<_> = unknown.iter().map(|(_, operation)| &operation.input).collect();
         let told: Vec<_> = self.answered.iter().map(|answered| answered.output).collect();
-        let stand_ins = model.stand_ins(&inputs, &told);
-        assert!(stand_ins.len() == inputs.len(), "each input has a stand-in");
+        let representatives = model.representatives(&inputs, &told);
+        assert!(representatives.len() == inputs.len(), "each input has a representative");
 
         let mut kinds: FixedHashMap<M::Input, usize> = FixedHashMap::default();
-        for (call, input) in unknown.into_iter().zip(stand_ins) {
+        for (call, input) in unknown.into_iter().zip(representatives) {
             let kind = *kinds.entry(input).or_insert_with_key(|input| {
                 self.unknown.push(Unknown { input: input.clone(), calls: Vec::new() });
                 self.unknown.len() - 1

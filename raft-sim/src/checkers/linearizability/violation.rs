@@ -148,7 +148,7 @@ impl Violation {
 
 /// Returns the state after the operations of a prefix (the first part of a possible order of the operations).
 /// Runs the operations again with their real inputs, because the search may have used equivalent inputs in
-/// their place ([`Model::stand_ins`]).
+/// their place ([`Model::representatives`]).
 fn state_of<M: Model + ?Sized>(search: &Search<'_, '_, M>, prefix: &Prefix) -> M::State {
     let Search { model, .. } = search;
     let moves: Vec<_> = search.moves(prefix).collect();

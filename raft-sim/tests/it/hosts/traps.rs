@@ -45,7 +45,7 @@ impl StateMachine for Count {
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
         assert!(!self.1.get(), "{PLANNED_PANIC}");
-        raft_rsm::snapshot_of(&self.0)
+        raft_rsm::checked_snapshot_of(&self.0)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
@@ -58,7 +58,7 @@ pub(super) fn with_groups(hosts: u64, count: u64, story: Story) {
     with_groups_in(Setup::plain(hosts), count, story);
 }
 
-/// Like [`with_groups`], on hosts that leave all repairs to the operator, as release 0.1.2 does.
+/// Like [`with_groups`], on hosts that leave all repairs to the operator.
 pub(super) fn without_healing(hosts: u64, count: u64, story: Story) {
     let mut setup = Setup::plain(hosts);
     setup.heals = false;
