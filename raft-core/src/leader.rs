@@ -469,8 +469,8 @@ impl Replicator<'_> {
         let mut sent = false;
         while peer.may_send(self.limits) {
             if peer.next <= start || peer.fetch.is_compacted() {
-                // A forgetful peer gets no snapshot before its readmission (`loss.rs`). If the peer runs an
-                // earlier release, a snapshot would let it vote again too early.
+                // A forgetful peer gets no snapshot before its readmission (`loss.rs`). It answers no entries
+                // until then, so it could not continue after the snapshot.
                 if !peer.is_excluded() {
                     self.heartbeat_before_bulk_data(peer);
                     peer.await_snapshot();

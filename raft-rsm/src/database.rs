@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::Context;
 
 /// The embedded database of a state machine, which [`StateMachine::database`] returns. The crate
-/// `raft-sqlite` implements it for SQLite, and [`check_database`] tests an implementation.
+/// `raft-sqlite` implements it for SQLite, and `testing::check_database` tests an implementation.
 /// [The guide](crate::guide::databases) has a recipe for key/value engines such as RocksDB, fjall and sled.
 ///
 /// The machine keeps its changes in an open transaction or in memory, where later commands and
@@ -30,7 +30,6 @@ use crate::Context;
 /// have its earlier state and bookmark, or be like a new one. So a restore may use several batches, if it first
 /// deletes the bookmark, and if [`Database::open`] removes its remains.
 ///
-/// [`check_database`]: crate::testing::check_database
 /// [`StateMachine::database`]: crate::StateMachine::database
 /// [`StateMachine::query`]: crate::StateMachine::query
 /// [`StateMachine::restore`]: crate::StateMachine::restore
@@ -45,7 +44,7 @@ pub trait Database<Query, Answer> {
     /// node leaves out hidden files and empty subfolders.
     ///
     /// With `None`, close the files, and return an empty bookmark. A node with a data directory needs no more,
-    /// because it opens a folder again before it uses the state. But `raft-sim`, [`crate::testing::TestCluster`],
+    /// because it opens a folder again before it uses the state. But `raft-sim`, `testing::TestCluster`,
     /// and [`crate::Raft::start`] on a storage without a [data directory](crate::Storage::data_dir) run the machine
     /// after this call. To support them, also create a new database in memory or in a temporary folder. The
     /// snapshots of such a node contain the whole state.
@@ -53,7 +52,7 @@ pub trait Database<Query, Answer> {
     /// # Errors
     /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the state can be rebuilt
     /// from the log or fetched from another node, the node then **deletes the files**, and calls this method
-    /// again. Only [`crate::serve`] and [`crate::ServeOptions`] ask other nodes. After any other error, the
+    /// again. Only a start with [`crate::ServeOptions`] asks other nodes. After any other error, the
     /// node does not start.
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
 
@@ -123,15 +122,6 @@ pub trait Database<Query, Answer> {
     #[doc(hidden)]
     fn wants_commit(&self) -> bool {
         false
-    }
-
-    /// Returns the versions of the machine whose migrations need [`crate::Context::date`], in ascending
-    /// order. Such a migration would stop all nodes if no date were available. So while a node keeps the
-    /// cluster at a library version that provides no dates, the node does not announce support for the
-    /// returned state machine versions.
-    #[doc(hidden)]
-    fn dated_versions(&self) -> Vec<u32> {
-        Vec::new()
     }
 
     /// Returns a checksum of this program's migrations, if the leader must call [`Database::try_migrations`]

@@ -378,7 +378,6 @@ impl From<raft_core::TransferError> for TransferError {
 }
 
 /// The reason why a snapshot was not taken.
-// No variant may have fields, because released programs can cast this type to an integer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SnapshotError {

@@ -166,12 +166,8 @@ pub struct Options {
     ///
     /// The cluster puts a version in force as soon as all members offer it. After that, no member can return
     /// to an earlier program, and any node that offers a lower version will stop. To be able to roll an
-    /// upgrade back, set this option to the old version on at least one node that runs the new program. The
-    /// value 0 also allows a return to older releases that do not support state machine versions.
-    ///
-    /// Any value other than the default also keeps new versions of the library
-    /// ([`crate::Status::library_version`]) from coming into force, because an earlier program may not
-    /// support those versions either.
+    /// upgrade back, set this option to the old version on at least one node that runs the new program.
+    /// A value of 0 counts as 1.
     pub version_max: u32,
     /// How long a session stays open after its last command, in log time
     /// ([`crate::Context::time`]). Default: 1 hour. A session that has never had a command expires
@@ -296,11 +292,6 @@ impl Options {
             priority: 0,
             witness: false,
         }
-    }
-
-    /// Returns whether the node must not offer new versions of the library: see [`Options::version_max`].
-    pub(crate) fn holds_library_back(&self) -> bool {
-        self.version_max != u32::MAX
     }
 
     pub(crate) fn session_limits(&self) -> TableLimits {

@@ -285,7 +285,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// A *bookmark* names the last entry that the saved state contains, and holds the sessions at
     /// that entry. The node calls this method once, when it starts. It then applies only the entries
-    /// after the bookmark. [`crate::testing::check_database`] tests the rules of both methods.
+    /// after the bookmark. `testing::check_database` tests the rules of both methods.
     #[doc(alias = "checkpoint")]
     fn saved_bookmark(&self) -> Option<Vec<u8>> {
         None
@@ -368,9 +368,6 @@ pub trait StateMachine: Send + 'static {
         let _ = context;
     }
 }
-
-// Released programs may use the trait as an object.
-const _: Option<&dyn StateMachine<Command = (), Response = (), Query = (), Answer = ()>> = None;
 
 /// The machine without a state. A `Client<()>` sends an operator's requests to any service.
 impl StateMachine for () {
@@ -534,10 +531,9 @@ impl Context {
     /// The date stays within 50 ms of the leader's clock. But a leader that still replays its log after a restart
     /// may give a command the date of an earlier entry.
     ///
-    /// The result is `None` until version 2 of the library is in force ([`crate::Status::library_version`]).
-    /// So it is `None` in a new cluster until all members have started, and during an upgrade from release
-    /// 0.1.2. Outside of a node, the result is the beginning of 2025 plus [`Context::time`]. The same holds
-    /// on any thread except the one on which the node calls the machine.
+    /// The result is `None` only for an entry of an old log, from before version 2 of the library
+    /// ([`crate::Status::library_version`]). Outside of a node, the result is the beginning of 2025 plus
+    /// [`Context::time`]. The same holds on any thread except the one on which the node calls the machine.
     #[must_use]
     #[doc(alias = "wall clock", alias = "now")]
     pub fn date(&self) -> Option<SystemTime> {

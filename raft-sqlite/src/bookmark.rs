@@ -19,7 +19,7 @@ pub(crate) struct CommitId(pub(crate) u64);
 
 impl CommitId {
     /// Combines the rowid of a bookmark row with the checksum of its frame. The rowid alone does not suffice,
-    /// because release 0.1.2 numbers the rows from 1 in every file.
+    /// because every file that release 0.1.2 has stored numbers its rows from 1.
     fn of(rowid: i64, frame: &[u8]) -> CommitId {
         CommitId(rowid.cast_unsigned() ^ u64::from(crc32fast::hash(frame)) << 32)
     }

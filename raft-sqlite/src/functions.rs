@@ -9,9 +9,8 @@
 //! as `random()`, fails. To compute its result, a replacement calls SQLite's own function on a second
 //! connection.
 //!
-//! As long as log entries carry no date, other members may still run release 0.1.2. The nodes compare their
-//! responses, including the texts of errors. So if a command fails in an entry without a date, the error must
-//! have the same text as in that release.
+//! Stored logs can have entries without a date. A replay must give their responses again, so the texts of the errors
+//! for such an entry must not change.
 
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -90,16 +89,9 @@ pub(crate) fn always_differs(name: &str) -> bool {
     DIFFERING.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
 }
 
-/// Returns whether a statement that calls the functions `names` may need the entry's date. `has_present`
-/// tells whether a date function may be asked for the current time, as in `date('now')`.
-pub(crate) fn may_read_clock(names: &[&str], has_present: impl FnOnce() -> bool) -> bool {
-    KEYWORDS.iter().any(|(keyword, _)| names.contains(keyword))
-        || (DATES.iter().any(|date| names.contains(date)) && has_present())
-}
-
 /// Returns whether a date function is called without a time value, and so uses the current time. The first
 /// argument of `strftime` is its format, and no time value.
-pub(crate) fn has_call_without_time(tokens: &[Token<'_>]) -> bool {
+fn has_call_without_time(tokens: &[Token<'_>]) -> bool {
     calls(tokens).any(|(name, arguments)| {
         DATES.iter().any(|date| name.is_named(date))
             && arguments.len() <= usize::from(name.is_named("strftime"))

@@ -71,9 +71,8 @@ const VACUUM: &str = "instead of VACUUM, use PRAGMA incremental_vacuum";
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Clock {
     pub(crate) log_time: Duration,
-    /// The date of the entry, or `None` while version 2 of the library is not in force. Until that version is
-    /// in force, members may still run release 0.1.2, so a command must have the same result as in that
-    /// release. This is why the newer rules of this crate apply only if there is a date.
+    /// The date of the entry. It is `None` only in the replay of a stored log from before version 2 of the library.
+    /// A replay must give the same rows and errors again, so the rules of that version apply only if there is a date.
     pub(crate) date: Option<SystemTime>,
     /// The version of the library that is in force.
     pub(crate) library: u32,
@@ -90,7 +89,7 @@ impl Clock {
         Clock::new(Duration::ZERO, Some(SystemTime::UNIX_EPOCH))
     }
 
-    /// Before version 3 of the library, a command must have the same result as in release 0.1.3.
+    /// Returns `false` only in the replay of a stored log, whose commands must keep their earlier results.
     pub(crate) fn has_version_3(self) -> bool {
         self.library >= 3
     }
@@ -510,7 +509,7 @@ impl Call {
         };
         if let Some(reason) = refusal {
             // The pragma's name is added to the message only in a migration. A command's error is its
-            // response, so its text must stay the same as on nodes that run an older release.
+            // response, so a replay of a stored log needs the same text.
             self.seen.refusal = Some(match (action, is_migration) {
                 (Pragma { pragma_name, .. }, true) => format!("{reason}: {pragma_name}"),
                 _ => reason.to_owned(),

@@ -1,7 +1,7 @@
 //! Runs the migrations of a service, and checks them when a node starts.
 
 use std::any::TypeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -24,10 +24,6 @@ pub(crate) struct Findings {
     pub(crate) refused: Vec<(u32, String)>,
     /// The other mistakes that rows would reveal, each with its version: see `mistakes.rs`.
     pub(crate) mistakes: Vec<(u32, String)>,
-    /// The versions whose migrations may need an entry's date. Version 1 is never listed, because the first
-    /// migration can be postponed until an entry has a date. If it needs a date, version 2 is listed in its
-    /// place, because the second migration cannot run before the first.
-    pub(crate) dated: BTreeSet<u32>,
 }
 
 pub(crate) fn latest<M: SqlMachine>() -> u32 {
@@ -87,11 +83,8 @@ pub(crate) fn try_all<M: SqlMachine>(
                 Ok(connection.execute_batch(sql)?)
             })
         };
-        let (migrated, has_asked_date) = writer.migrate(Clock::of_check(), version, run)?;
+        let (migrated, _) = writer.migrate(Clock::of_check(), version, run)?;
         migrated.map_err(|error| failed(version, error))?;
-        if has_asked_date {
-            lock(&findings).dated.insert(version.max(2));
-        }
         // The search only adds warnings, so its own failure must not keep a node from starting.
         let mut mistakes = mistakes::in_foreign_keys(&writer.connection).unwrap_or_default();
         if version == latest::<M>() && mistakes.is_empty() {
@@ -132,8 +125,7 @@ pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
     })
 }
 
-/// Records a statement's calls of refused functions, such as `random()`, and whether the statement may need
-/// the log entry's date.
+/// Records a statement's calls of refused functions, such as `random()`, and its other mistakes.
 ///
 /// Running the statement is not enough to find these calls. `try_all` starts from an empty database, so a
 /// call that is made for each row may never run. This function therefore searches the statement's *program*,
@@ -146,21 +138,10 @@ fn examine(
     found: &mut Findings,
 ) -> rusqlite::Result<()> {
     let steps = program(connection, statement)?;
-    let has_text = |text| has_text(&steps, text);
     let words = Vec::from_iter(tokens(statement));
-    let names = called(&steps, &words);
     found.refused.extend(refusals(&steps, &words).into_iter().map(|problem| (version, problem)));
     let mistake = mistakes::in_added_column(&words, &steps, old_tables);
     found.mistakes.extend(mistake.map(|problem| (version, problem)));
-    let has_present = || {
-        has_text("now")
-            || has_text("subsec")
-            || functions::has_unsteady_call(&words)
-            || has_call_without_time(connection)
-    };
-    if version > 1 && functions::may_read_clock(&names, has_present) {
-        found.dated.insert(version);
-    }
     Ok(())
 }
 
@@ -203,19 +184,6 @@ pub(crate) fn refusals(steps: &[(String, String)], words: &[Token<'_>]) -> Vec<S
     let is_with_zone = has_text(steps, "localtime") || functions::converts_to_utc(words);
     let names = called(steps, words).into_iter();
     names.filter_map(|name| functions::refusal(name, is_with_zone)).collect()
-}
-
-/// Returns whether a default, a view or a trigger has a call without a time value, such as `unixepoch()`. The
-/// program contains no string `now` for such a call.
-fn has_call_without_time(connection: &Connection) -> bool {
-    let has_call = |sql: String| functions::has_call_without_time(&Vec::from_iter(tokens(&sql)));
-    let search = |mut select: rusqlite::Statement<'_>| {
-        Ok(select.query_map([], |row| row.get(0))?.flatten().any(has_call))
-    };
-    connection
-        .prepare("SELECT sql FROM sqlite_schema WHERE sql NOT NULL")
-        .and_then(search)
-        .unwrap_or(true)
 }
 
 /// Returns the versions up to `version` whose migration has changed since it ran in `folder`. Records the

@@ -14,7 +14,7 @@ const VIEW: &str = "_raft_log_time";
 const MILLIS_MAX: i64 = 200 * 365 * 24 * 3600 * 1000;
 
 pub(crate) fn put(file: &Connection, time: Duration) -> rusqlite::Result<()> {
-    // An earlier release may have imported the view.
+    // A stored database may have the view already.
     let millis = time.as_nanos().div_ceil(1_000_000);
     file.execute_batch(&format!(
         "DROP VIEW IF EXISTS {VIEW}; CREATE VIEW {VIEW} AS SELECT {millis} AS millis"

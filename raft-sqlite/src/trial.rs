@@ -22,7 +22,7 @@ const FAILURE_CHARACTERS_MAX: usize = 1000;
 
 /// Tries the migrations up to `target`. The outer error means that the database has failed.
 ///
-/// In a new cluster, only an error of a migration counts, because earlier releases have accepted such a history.
+/// In a new cluster, only an error of a migration counts, because the same history may be in force in another cluster.
 pub(crate) fn run<M: SqlMachine>(
     store: &Arc<Store>,
     clock: Clock,

@@ -37,9 +37,8 @@ const SETTINGS: &str = "
     CREATE TEMP TABLE _raft_reset (unused);
     CREATE TABLE IF NOT EXISTS _raft_bookmark (frame BLOB NOT NULL);";
 
-/// Finds the tables that release 0.1.2 refuses because they seem to have a deferred foreign key. The search
-/// is inexact. It is kept because a command in an entry without a date must get the same result as in that
-/// release.
+/// For the replay of a stored log: finds the tables that seem to have a deferred foreign key. The search is inexact,
+/// but a command in an entry without a date must get its earlier result.
 const SEEMS_DEFERRED: &str = "
     SELECT name FROM sqlite_schema
     WHERE type = 'table' AND sql LIKE '%REFERENCES%DEFERRABLE%INITIALLY%DEFERRED%'";
@@ -338,7 +337,7 @@ impl Writer {
         before: &Schema,
     ) -> Result<(), SqlError> {
         let schema = self.schema()?;
-        // Earlier releases refuse deferred keys. If a migration has created one, no member runs such a release.
+        // In the replay of a log from before version 3, only a migration may create the first deferred key.
         let allows_deferred = clock.has_version_3() || before.deferred.is_some();
         let deferred = match kind {
             _ if allows_deferred => None,

@@ -6,7 +6,7 @@
 macro_rules! snapshots_of {
     (self.$field:tt) => {
         fn snapshot(&self) -> Box<dyn raft_rsm::SnapshotView> {
-            raft_rsm::snapshot_of(&self.$field)
+            raft_rsm::checked_snapshot_of(&self.$field)
         }
 
         fn restore(&mut self, image: &mut dyn std::io::Read) -> std::io::Result<()> {
@@ -15,7 +15,7 @@ macro_rules! snapshots_of {
     };
     (()) => {
         fn snapshot(&self) -> Box<dyn raft_rsm::SnapshotView> {
-            raft_rsm::snapshot_of(&())
+            raft_rsm::checked_snapshot_of(&())
         }
 
         fn restore(&mut self, image: &mut dyn std::io::Read) -> std::io::Result<()> {

@@ -21,7 +21,7 @@ use raft_core::{Configuration, EntryId, Member, NodeId};
 use self::connector::Hosts;
 use self::silence::Silence;
 use super::groups::ids;
-use super::protocol::{Answer, Change, LISTED_MAX, Outcome, Request, Terms, encode, no_host};
+use super::protocol::{Answer, Change, LISTED_MAX, Outcome, Request, Terms, no_host};
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
 use crate::transport::Connector;
 use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
@@ -145,10 +145,9 @@ impl HostClient {
     /// # Errors
     /// The host does not answer.
     pub async fn status(&self, host: NodeId) -> Result<HostStatus, GroupError> {
-        let (answer, rest) =
-            self.hosts.ask(host, &Request::Status, self.options.call_timeout).await?;
+        let answer = self.hosts.ask(host, &Request::Status, self.options.call_timeout).await?;
         let Answer::Host(status) = answer else { return Err(no_host(host)) };
-        Ok(status.with_additions(&rest))
+        Ok(*status)
     }
 
     /// Moves a group so that its voters are on exactly these hosts. The group keeps serving requests
@@ -457,15 +456,11 @@ impl HostClient {
     }
 
     async fn change_on(&self, terms: Terms, host: NodeId, id: GroupId, change: Change) -> Outcome {
-        let request = encode(&(Request::Change(id, change), terms), &[]);
-        let answer = self.hosts.send(host, request, self.options.deadline).await?;
-        answer.map(|(answer, _)| answer).ok_or_else(|| no_host(host))
+        self.hosts.ask(host, &Request::Change(id, change, terms), self.options.deadline).await
     }
 
     fn ask(&self, host: NodeId, request: Request, timeout: Duration) -> BoxFuture<'_, Outcome> {
-        Box::pin(
-            async move { self.hosts.ask(host, &request, timeout).await.map(|(answer, _)| answer) },
-        )
+        Box::pin(async move { self.hosts.ask(host, &request, timeout).await })
     }
 }
 

@@ -363,9 +363,7 @@ impl Healer {
         let asked_at = self.runtime.now();
         match ask_once::<Configuration>(&*connector, leader, request, ADMISSION_WAIT).await {
             Ok(members) if members.members().contains(&&member) => {}
-            // The leader has not added the replica. Either the group has moved away from this host, or the
-            // host has a new address and the leader runs release 0.1.2, which does not accept a changed
-            // address.
+            // The leader has not added the replica, for example because the group has moved away from this host.
             Ok(_) => {
                 return Err(GroupError::Unavailable(format!(
                     "the leader of group {group} does not admit this host at its address; if this lasts, \

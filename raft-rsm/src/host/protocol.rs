@@ -5,9 +5,8 @@
 //! answer  = [MARK][Result<Answer, GroupError>: postcard], or the answer of the replica
 //! ```
 //!
-//! Hosts and clients of different releases work together, so the order of variants and fields must not change.
-//! Each release ignores the bytes after a message that it knows. So `Answer::Host` is followed by the newer
-//! fields of `HostStatus`, and `Request::Change` by its [`Terms`].
+//! Hosts and clients of two releases work together, so the order of variants and fields must not change. A reader
+//! ignores the bytes after a message, so a new field goes at the end.
 
 #[cfg(test)]
 mod released;
@@ -19,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::groups::record::{KnownVoter, Tombstone};
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
-use crate::codec::refusal::IS_SINGLE_NODE;
+use crate::codec::refusal::{IS_SINGLE_NODE, TOO_OLD};
 use crate::user_types::budget::Budget;
 
 /// The first byte of each message. It tells a host's messages apart from a single node's, which begin with
@@ -38,7 +37,7 @@ pub(super) enum Request {
     /// Asks for the statuses of up to [`LISTED_MAX`] replicas, in ascending order of group id, starting at
     /// the given id.
     List(GroupId),
-    Change(GroupId, Change),
+    Change(GroupId, Change, Terms),
     /// Asks for the host's [`HostStatus`].
     Status,
     /// Sends part of a backup, from which the host will create a new group. The string is the state machine's
@@ -46,17 +45,16 @@ pub(super) enum Request {
     Upload(GroupId, String, Upload),
     /// Lets a replica look for its leader at once, because an operation on the group is waiting for a leader.
     Wake(GroupId),
-    /// Marks the host as drained: see `groups/drained.rs`. Unknown to release 0.1.3.
+    /// Marks the host as drained: see `groups/drained.rs`.
     Drain,
-    /// Asks for up to [`LISTED_MAX`] tombstones with ids from `first` to `last`, in ascending order. Unknown to
-    /// release 0.1.3.
+    /// Asks for up to [`LISTED_MAX`] tombstones with ids from `first` to `last`, in ascending order.
     Tombstones {
         first: GroupId,
         last: GroupId,
     },
 }
 
-/// The conditions of a [`Change`]. A client of release 0.1.3 sends none, which means the default values.
+/// The conditions of a [`Change`].
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Terms {
     /// Whether a program has chosen this step by itself, as opposed to an operator who has named the host or
@@ -142,7 +140,7 @@ pub(super) type Outcome = Result<Answer, GroupError>;
 
 pub(super) fn no_host(host: NodeId) -> GroupError {
     GroupError::Refused(format!(
-        "node {host} {IS_SINGLE_NODE}, or a host of another release; check its address"
+        "node {host} {IS_SINGLE_NODE}, so check its address, or it {TOO_OLD}"
     ))
 }
 

@@ -86,34 +86,25 @@ pub struct HostStatus {
     /// The state of the host's TLS, or `None` if it uses no TLS.
     pub tls: Option<TlsStatus>,
     /// Why the host is not ready and what to do about it, as human-readable text. `None` if the host is
-    /// ready. Do not stop another host unless this one is ready. Hosts of release 0.1.2 always report `None`.
+    /// ready. Do not stop another host unless this one is ready.
     ///
     /// At startup, a host asks all other running hosts which of their groups expect it to have a voter. The
     /// host is ready once it is healthy, and all these voters exist and have caught up. A host without
     /// replicas is not ready while a listed host answers and refuses it.
-    #[serde(skip)]
     pub waits_for: Option<String>,
     /// How many voters this host should have but does not, for example because it has lost its disk.
-    #[serde(skip)]
     pub missing: usize,
     /// For each host, the number of local replicas whose configuration has a voter on that host.
     #[doc(hidden)]
-    #[serde(skip)]
     pub named_voters: BTreeMap<NodeId, usize>,
     /// The hosts that exchange beats with this one.
-    #[serde(skip)]
     pub(super) in_contact: Vec<NodeId>,
     /// Whether the host is stuck, because its disk hangs or a state machine blocks a lane.
-    #[serde(skip)]
     pub(super) hangs: bool,
     /// The evidence for the findings about this host.
     #[doc(hidden)]
-    #[serde(skip)]
     pub details: Details,
 }
-
-/// The fields of [`HostStatus`] that release 0.1.2 lacks, in the order in which they are sent.
-type Additions = (Option<String>, usize, BTreeMap<NodeId, usize>, Vec<NodeId>, bool);
 
 /// The result of the latest scan. The mutex is held throughout a scan, so concurrent callers share the
 /// result.
@@ -204,7 +195,6 @@ impl HostStatus {
 
     /// Returns the hosts that are in contact with this one, or have a voter in one of its groups.
     pub(super) fn other_hosts(&self) -> BTreeSet<NodeId> {
-        // Release 0.1.2 sends neither `named_voters` nor `in_contact`.
         let named = self.named_voters.keys().chain(self.voters.keys()).chain(self.leaders.keys());
         named
             .chain(&self.in_contact)
@@ -212,23 +202,6 @@ impl HostStatus {
             .copied()
             .filter(|it| *it != self.id)
             .collect()
-    }
-
-    /// Encodes the [`Additions`], which follow the status in an answer.
-    pub(super) fn additions(&self) -> Vec<u8> {
-        let fields =
-            (&self.waits_for, self.missing, &self.named_voters, &self.in_contact, self.hangs);
-        // The serialization cannot fail for these types.
-        postcard::to_allocvec(&fields).unwrap_or_default()
-    }
-
-    /// Fills in the fields that [`HostStatus::additions`] has encoded, and the [`Details`] after them. The
-    /// fields that an earlier release has not sent keep their default values.
-    pub(super) fn with_additions(self, bytes: &[u8]) -> HostStatus {
-        let (fields, rest) = postcard::take_from_bytes::<Additions>(bytes).unwrap_or_default();
-        let details = postcard::from_bytes(rest).unwrap_or_default();
-        let (waits_for, missing, named_voters, in_contact, hangs) = fields;
-        HostStatus { waits_for, missing, named_voters, in_contact, hangs, details, ..self }
     }
 
     /// Returns whether the host is healthy, and has disk space for another replica.

@@ -7,8 +7,8 @@
 //! base  = [SnapshotMeta: postcard][header of an image][table of sessions][cluster id: u64 LE][1: u8, optional]
 //! ```
 //!
-//! The cluster id is absent if the storage has none, and in bookmarks written by release 0.1.1. That release
-//! ignores the id when it reads a bookmark. The optional byte is [`INSTALLED`].
+//! The cluster id is absent if the storage has none, and in bookmarks written by release 0.1.1.
+//! The optional byte is [`INSTALLED`].
 //!
 //! A [`crate::Database`] gets the bookmark as a series of frames. Each save starts a new series, with a frame
 //! that holds the base. Each database commit appends a frame that holds a change. The checksum of each frame

@@ -175,9 +175,9 @@ pub(crate) trait Machine: Any + Send {
     fn marks_failures(&mut self) -> bool;
     fn uses_read_scopes(&mut self) -> bool;
     fn wants_commit(&mut self) -> bool;
-    fn dated_versions(&mut self) -> Vec<u32>;
     fn migrations_checksum(&mut self) -> Option<u32>;
     fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String>;
+    #[cfg(feature = "hosts")]
     fn share_process(&mut self);
     fn erased_restorer(&self) -> Option<Restorer<dyn Any>>;
     fn reader(&mut self) -> Option<Reader>;
@@ -301,10 +301,6 @@ impl<M: StateMachine> Machine for M {
         self.database().is_some_and(|database| database.uses_read_scopes())
     }
 
-    fn dated_versions(&mut self) -> Vec<u32> {
-        self.database().map(|database| database.dated_versions()).unwrap_or_default()
-    }
-
     fn migrations_checksum(&mut self) -> Option<u32> {
         self.database()?.migrations_checksum()
     }
@@ -327,6 +323,7 @@ impl<M: StateMachine> Machine for M {
         }))
     }
 
+    #[cfg(feature = "hosts")]
     fn share_process(&mut self) {
         if let Some(database) = self.database() {
             database.share_process();

@@ -263,7 +263,7 @@ impl Sessions {
     ///
     /// Two builds might serialize one response to different sizes, so one node could find its table full and
     /// refuse a command that another node applies. So once a version is in force, the check for a full table
-    /// ignores the sizes of stored responses. Until then, the check includes them, as in older releases.
+    /// ignores the sizes of stored responses. Until then, the check includes them, which a replay of stored logs needs.
     pub(crate) fn activate_version(&mut self, version: u32) {
         self.version = version;
     }

@@ -31,8 +31,8 @@ pub(crate) enum WaitKind {
     Cluster,
     /// The disk is too full to open or create the data directory.
     Room,
-    /// [`crate::Options::verify_start`] is set, and the node still needs answers or log entries from other
-    /// nodes.
+    /// The node needs other nodes: their upgrade, or with [`crate::Options::verify_start`] their answers or log
+    /// entries.
     Verification,
     /// The node has started from an old copy of its data and has acted as the leader, so only an operator can
     /// end the wait.

@@ -189,7 +189,7 @@ mod tests {
                 unnamed.with_voter(Member::of_incarnation(NodeId(3), Incarnation(7), address));
             let configuration = if to == NodeId(2) { named } else { unnamed };
             let status = new_status(to, configuration);
-            Ok(protocol::encode_response(Ok(&status)))
+            Ok(protocol::encode_response_in(protocol::STATUS_FORM, Ok(&status)))
         }
 
         fn nodes(&self) -> Vec<NodeId> {

@@ -61,7 +61,7 @@ pub(crate) async fn await_source(
                 Ok(_) => silence = None,
                 // The last request may have too little time to learn the real cause.
                 Err(_) if silence.is_some() && patience < ANSWER_WAIT => {}
-                Err(cause) => silence = Some(cause),
+                Err(cause) => silence = Some(cause.to_string()),
             }
             runtime.sleep(ASK_AGAIN).await;
         }

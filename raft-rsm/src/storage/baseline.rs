@@ -1,8 +1,8 @@
 //! The *baseline*: a file in the data directory that describes how the node has run so far. The next start
 //! compares its program with the baseline (`replica/program_check.rs`).
 //!
-//! Invariant: a node can run without the file. It may be missing, damaged or outdated, because earlier releases
-//! ignore it, and because most writes of it are not synced. So each record names the entry that it describes.
+//! Invariant: a node can run without the file. It may be missing, damaged or outdated, because old data lacks
+//! it, and because most writes of it are not synced. So each record names the entry that it describes.
 //!
 //! The file holds [`MAGIC`], a [`Baseline`] in postcard, and a little-endian CRC32 of both. [`BaselineFile`] also
 //! writes the file of `service_name.rs`, because a baseline shows when that is safe.
@@ -22,7 +22,7 @@ use crate::sync::lock;
 use crate::user_types::shape::{CommandShapes, StateShapes};
 use crate::with_causes;
 
-/// All releases ignore hidden files.
+/// The check of a data directory ignores hidden files.
 pub(crate) const BASELINE: &str = ".baseline";
 const TEMPORARY: &str = ".baseline.new";
 
@@ -65,8 +65,8 @@ pub(crate) struct Accepted {
 pub(crate) struct Recorded {
     pub(crate) id: EntryId,
     pub(crate) checksum: u32,
-    /// Whether all voters had the same checksum, and this node was not the only one. Release 0.1.5 sets this for a
-    /// majority.
+    /// Whether all voters had the same checksum, and this node was not the only one. In a file that release 0.1.5 has
+    /// stored, a majority was enough.
     pub(crate) is_confirmed: bool,
 }
 

@@ -59,14 +59,11 @@ const HAS_FILE_LIST: &str = "backup with a list of files";
 const LOST: &str = "lost";
 const REPAIR_TERM: &str = "repair in term";
 /// The format version of a directory that never went through a disaster recovery (see
-/// `disaster_recovery.rs`). This version is still written, because older releases cannot read any other
-/// format version.
+/// `disaster_recovery.rs`). A directory always gets the lowest version that can describe it.
 const FORMAT_VERSION_PLAIN: u32 = 1;
 /// The format version of a directory that went through at least one disaster recovery.
 const FORMAT_VERSION_RECOVERED: u32 = 2;
-/// The format version of a directory whose log has lost entries and is under repair (`repair.rs`). The higher
-/// version makes older releases refuse the directory. They know nothing of repairs, and would vote as if the
-/// node had never had the lost entries.
+/// The format version of a directory whose log has lost entries and is under repair (`repair.rs`).
 const FORMAT_VERSION_REPAIR: u32 = 3;
 /// The newest format version. It is used for a backup with a file list, and for a directory whose node id was
 /// changed by a recovery.

@@ -3,7 +3,7 @@
 //! Invariant: a program stores its name only in a new directory, or after it has applied the whole log. Otherwise
 //! one mistaken start on data without a name would lock the right program out.
 //!
-//! A node can run without the file, because earlier releases do not write it. A damaged file counts as missing.
+//! A node can run without the file, because old data lacks it. A damaged file counts as missing.
 //!
 //! ```text
 //! inventory
@@ -39,8 +39,8 @@ pub(crate) fn read(fs: &dyn FileSystem, dir: &Path) -> Option<String> {
     parse(&read_file(fs, &dir.join(SERVICE), FILE_BYTES_MAX).ok()?)
 }
 
-/// Stores `name` durably. The call blocks. It replaces no file, because earlier releases let a user keep a file or a
-/// folder with this name in the data directory.
+/// Stores `name` durably. The call blocks. It replaces no file, because an old data directory can have a
+/// user's file or folder with this name.
 pub(super) fn write(fs: &dyn FileSystem, dir: &Path, name: &str) -> io::Result<()> {
     if fs.list(dir)?.iter().any(|it| it == SERVICE) {
         let problem = "the file 'service' is damaged or not the node's own; move it away";

@@ -2,7 +2,7 @@
 //!
 //! **Invariant: a value is refused only if it is certainly read wrongly.** It is not enough that the decoded
 //! value differs, because a type may sort a list or replace an outdated variant when it is read. Such types
-//! work in released programs.
+//! work well.
 //!
 //! Two mistakes can pass a decoder unnoticed, so the sender must find them:
 //!
@@ -52,11 +52,6 @@ pub(crate) enum Unfit {
     Failed(String),
     #[error("{0}; {OWN_BYTES}")]
     Unreadable(String),
-    #[error(
-        "first replace `snapshot_of` with `checked_snapshot_of`, which accepts a left-out field that has \
-         `skip_deserializing`; if the refusal remains, {0}"
-    )]
-    NotReadBack(Box<Unfit>),
     #[error(
         "it is nested too deeply for the stack of a restore; keep the old field, and move long chains to a list \
          in a new field with `raft_rsm::Since`"

@@ -28,7 +28,8 @@ pub(crate) const STORED: &str = "if this program has changed a type and has not 
     previous program, and mark each added field with `raft_rsm::Since`; if a newer program has written the data, \
     start that program; see docs/upgrades.md";
 
-/// For an image with a type that postcard cannot carry. If `snapshot_of` wrote it, no program can read it.
+/// For an image with a type that postcard cannot carry. If it was stored without being read back, no
+/// program can read it.
 pub(super) const UNCHECKED_IMAGE: &str = "a type in it needs a self-describing format; restart no other \
     node, because the state may exist only in their memory; if this program has added that type, start the \
     previous program; see docs/types.md";

@@ -53,7 +53,7 @@ const SOME: &[u8] = b"\xdaSOME";
 ///
 /// The wrapper sorts maps and hash sets, so that equal values have equal bytes. A map that remembers its
 /// order of insertion therefore arrives in another order. Only the image of
-/// [`checked_snapshot_of`](crate::checked_snapshot_of) or [`snapshot_of`](crate::snapshot_of) keeps that order.
+/// [`checked_snapshot_of`](crate::checked_snapshot_of) keeps that order.
 ///
 /// The exception is `imbl::HashSet`, which serializes like a list, and so keeps its random order. Use
 /// `imbl::OrdSet` in commands and responses. Otherwise healthy nodes count as diverged, or a retry is refused as

@@ -6,7 +6,6 @@ mod pipe;
 use std::any::type_name;
 use std::error::Error;
 use std::io::{self, BufReader, Read, Write};
-use std::sync::Once;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,7 +13,7 @@ use serde::de::DeserializeOwned;
 use self::flavors::{Blocks, Reader, Writer};
 use self::pipe::read_while_writing;
 use super::budget::Budget;
-use super::check::{RoundTrip, Survey, Unfit, check_with};
+use super::check::{RoundTrip, Unfit, check_with};
 use super::remedy::{STORED, UNCHECKED_IMAGE};
 use super::self_describing::keeping_order;
 use super::shape::images::{read_section, write_section};
@@ -74,39 +73,8 @@ where
     })
 }
 
-/// **Dangerous: can lose all data.** Use [`checked_snapshot_of`], which writes the same image and reads it back.
-///
-/// If the state contains a type that postcard writes but cannot read, such as `serde_json::Value` or
-/// `rust_decimal::Decimal`, the snapshot replaces the log, and no node can start from it. A variant after one
-/// with `#[serde(skip)]` is restored as another variant. The view refuses only what it notices while it writes:
-/// `flatten`, and a field that `skip_serializing_if` has left out.
-///
-/// So call this function only if `T` cannot implement `Deserialize`, or the node has no memory for another copy
-/// of the state. The first call in a process logs a warning. When you replace the call,
-/// [check the stored snapshot](crate::guide::types#a-refused-snapshot) before you restart any node.
-#[must_use]
-pub fn snapshot_of<T: Serialize + Clone + Send + 'static>(state: &T) -> Box<dyn SnapshotView> {
-    warn_of_unchecked_snapshot(type_name::<T>());
-    let state = state.clone();
-    Box::new(move |image: &mut dyn Write| {
-        Survey::check_unread(&state).map_err(refusal::<T>)?;
-        write_section(Traceable::UNKNOWN, image, &|image| write(&state, image))
-    })
-}
-
-fn warn_of_unchecked_snapshot(state_type: &str) {
-    static WARNING: Once = Once::new();
-    WARNING.call_once(|| {
-        tracing::warn!(
-            state_type,
-            "`snapshot_of` can lose all data, because it does not read its image back; use \
-             `checked_snapshot_of`, and check a backup as docs/types.md shows before you restart any node"
-        );
-    });
-}
-
 /// Implements [`StateMachine::restore`](crate::StateMachine::restore): replaces `state` with the state
-/// in an image of [`checked_snapshot_of`] or [`snapshot_of`]. A field with `#[serde(skip)]` gets its default
+/// in an image of [`checked_snapshot_of`]. A field with `#[serde(skip)]` gets its default
 /// value.
 ///
 /// The image is streamed. But some types, such as a UUID, deserialize from borrowed bytes, and those bytes stay
@@ -271,9 +239,6 @@ mod tests {
     fn image_of(state: &State) -> Vec<u8> {
         let mut image = Vec::new();
         checked_snapshot_of(state).write_to(&mut image).unwrap();
-        let mut unchecked = Vec::new();
-        snapshot_of(state).write_to(&mut unchecked).unwrap();
-        assert_eq!(image, unchecked);
         image
     }
 
@@ -326,10 +291,9 @@ mod tests {
         let error = restore_into(&mut State::default(), &mut Broken).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
         for len in [1, BLOCK_BYTES] {
-            for view in [snapshot_of(&state(&[len])), checked_snapshot_of(&state(&[len]))] {
-                let error = view.write_to(&mut &mut vec![0; len][..]).unwrap_err();
-                assert_eq!(error.kind(), io::ErrorKind::WriteZero);
-            }
+            let view = checked_snapshot_of(&state(&[len]));
+            let error = view.write_to(&mut &mut vec![0; len][..]).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::WriteZero);
         }
     }
 

@@ -47,7 +47,7 @@ impl StateMachine for History {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&*self.committed.lock().unwrap())
+        raft_rsm::checked_snapshot_of(&*self.committed.lock().unwrap())
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

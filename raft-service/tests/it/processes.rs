@@ -55,7 +55,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.0)
+        raft_rsm::checked_snapshot_of(&self.0)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {

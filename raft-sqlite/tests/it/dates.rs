@@ -71,12 +71,8 @@ fn all_nodes_store_the_date_of_the_leader() {
     let seconds = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let began = seconds();
     let cluster = TestCluster::start(3, Sqlite::<Seeded>::default);
-    let has_date = |id: &_| cluster.node(*id).status().library_version >= 2;
-    cluster.wait_until("the version of the library", || cluster.ids().iter().all(has_date));
     let insert = "INSERT INTO events DEFAULT VALUES".to_owned();
-    let runtime = Arc::new(ThreadRuntime::new());
-    let client =
-        Client::<Sqlite<Seeded>>::new(cluster.network().connector(), runtime, patient_client());
+    let client = client_of(&cluster);
     block_on(client.propose_once(b"name", &insert)).unwrap().unwrap();
     let select = "SELECT unixepoch(at) FROM events".to_owned();
     let dates = |id| {
@@ -91,22 +87,17 @@ fn all_nodes_store_the_date_of_the_leader() {
 }
 
 #[test]
-fn migration_with_a_date_is_not_offered_without_one() {
-    migrations!(Stamped: "CREATE TABLE t AS SELECT 1 AS at", "SELECT 2", "UPDATE t SET at = datetime('now')");
+fn migration_gets_the_date_despite_version_max() {
+    migrations!(Stamped: "CREATE TABLE t AS SELECT 0 AS at", "UPDATE t SET at = date('now') > '2025'");
     let cluster =
-        TestCluster::start_with(1, Sqlite::<Stamped>::default, |options| options.version_max = 3);
+        TestCluster::start_with(3, Sqlite::<Stamped>::default, |options| options.version_max = 2);
     let leader = cluster.node(cluster.wait_for_leader());
     cluster.wait_until("the second version", || leader.status().version == 2);
-    assert_eq!(block_on(leader.propose("SELECT at FROM t".to_owned())), Ok(Ok("1".to_owned())));
+    let client = client_of(&cluster);
+    let read = block_on(client.propose_once(b"name", &"SELECT at FROM t".to_owned()));
+    assert_eq!(read, Ok(Ok("1".to_owned())));
 }
 
-#[test]
-fn each_version_that_needs_the_date_is_known() {
-    migrations!(Copied:
-        "CREATE TABLE t (a, at DEFAULT (unixepoch())); INSERT INTO t (a) VALUES (1); CREATE TABLE old (a)",
-        "SELECT 2",
-        "SELECT 3",
-        "INSERT INTO t (a) SELECT a FROM old"
-    );
-    assert_eq!(raft_rsm::Database::dated_versions(&Sqlite::<Copied>::default()), [2, 4]);
+fn client_of<M: StateMachine>(cluster: &TestCluster<M>) -> Client<M> {
+    Client::new(cluster.network().connector(), Arc::new(ThreadRuntime::new()), patient_client())
 }

@@ -21,6 +21,7 @@ mod key_value_engines;
 mod leadership;
 mod logs;
 mod long_work;
+mod old_releases;
 mod own_process;
 mod plain_addresses;
 mod planted;

@@ -48,7 +48,7 @@ impl<C: Serialize + DeserializeOwned + Send + Sync + 'static> StateMachine for C
     fn query(&self, (): ()) {}
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.count)
+        raft_rsm::checked_snapshot_of(&self.count)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {

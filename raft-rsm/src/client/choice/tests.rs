@@ -117,7 +117,10 @@ impl Connector for World {
         if kind == Kind::Status {
             let mut members = self.addresses_to_compare();
             members.retain(|(id, _)| *id == to || matches!(at, At::LeaderOfAll(_)));
-            return Ok(protocol::encode_response(Ok(&self.status(to, members))));
+            return Ok(protocol::encode_response_in(
+                protocol::STATUS_FORM,
+                Ok(&self.status(to, members)),
+            ));
         }
         lock(&self.0).served.push((cluster, kind));
         Ok(match kind == Kind::OpenSession {

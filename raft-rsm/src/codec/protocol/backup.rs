@@ -11,7 +11,7 @@ pub(crate) enum BackupRequest {
     Read { backup: u64, chunk: Chunk },
     /// The node closes the files. The answer is empty.
     End { backup: u64 },
-    /// The answer is [`Manifest::service`]. Release 0.1.5 and earlier cannot read this request.
+    /// The answer is [`Manifest::service`].
     Service,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Manifest {
     pub(crate) marker: Option<Vec<u8>>,
     /// The log and snapshot files, each with its `/`-separated path and its length.
     pub(crate) files: Vec<(String, u64)>,
-    /// The name of the service. It has a request of its own, because released clients refuse a longer [`Begun`].
+    /// The name of the service. It travels in the answer to [`BackupRequest::Service`].
     #[serde(skip)]
     pub(crate) service: Option<String>,
 }

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The place of the log time holds [`CALLER_REPEATS`], or else the whole milliseconds for which the caller has already
-//! waited. Releases up to 0.1.5 send zero, and ignore that place.
+//! waited.
 
 use std::time::Duration;
 

@@ -72,28 +72,11 @@ impl Hosts {
         self.connector.learn(&Vec::from_iter(all));
     }
 
-    /// Sends `request` to `host`. Returns the decoded answer, and the remaining bytes of the response.
-    pub(crate) async fn ask(
-        &self,
-        host: NodeId,
-        request: &Request,
-        timeout: Duration,
-    ) -> Result<(Answer, Bytes), GroupError> {
-        self.send(host, protocol::encode(request, &[]), timeout).await?.ok_or_else(|| no_host(host))
-    }
-
-    /// Like [`Hosts::ask`], for an encoded request. Returns `None` if the receiver does not understand the request,
-    /// because it runs an earlier release or is no host.
-    pub(crate) async fn send(
-        &self,
-        host: NodeId,
-        request: Bytes,
-        timeout: Duration,
-    ) -> Result<Option<(Answer, Bytes)>, GroupError> {
-        let called = self.connector.call(host, request, timeout).await;
+    pub(crate) async fn ask(&self, host: NodeId, request: &Request, timeout: Duration) -> Outcome {
+        let called = self.connector.call(host, protocol::encode(request, &[]), timeout).await;
         let answer = called.map_err(|error| GroupError::Unavailable(error.to_string()))?;
-        let Some((outcome, rest)) = protocol::decode::<Outcome>(&answer) else { return Ok(None) };
-        Ok(Some((outcome?, rest)))
+        let (outcome, _) = protocol::decode(&answer).ok_or_else(|| no_host(host))?;
+        outcome
     }
 
     /// Asks `host` for a group's backup label.
@@ -103,8 +86,7 @@ impl Hosts {
         id: GroupId,
         timeout: Duration,
     ) -> Result<GroupLabel, GroupError> {
-        let (Answer::Statuses(mut found), _) =
-            self.ask(host, &Request::Describe(id), timeout).await?
+        let Answer::Statuses(mut found) = self.ask(host, &Request::Describe(id), timeout).await?
         else {
             return Err(GroupError::Unknown(id));
         };
@@ -112,7 +94,7 @@ impl Hosts {
         if let Some(cluster) = self.connector.cluster_id() {
             return Ok(GroupLabel { cluster, id, machine });
         }
-        let (Answer::Host(status), _) = self.ask(host, &Request::Status, timeout).await? else {
+        let Answer::Host(status) = self.ask(host, &Request::Status, timeout).await? else {
             return Err(no_host(host));
         };
         Ok(GroupLabel { cluster: status.cluster, id, machine })

@@ -32,7 +32,7 @@ use raft_core::NodeId;
 use super::{HostClient, Replicas};
 use crate::codec::refusal::Symptom;
 use crate::host::groups::ids;
-use crate::host::protocol::{Change, Request, Terms, encode};
+use crate::host::protocol::{Change, Request, Terms};
 use crate::host::{GroupError, GroupId, GroupStatus, HostStatus, hash};
 use crate::sync::lock;
 
@@ -219,14 +219,14 @@ impl HostClient {
         })
     }
 
-    /// Marks a host as drained, and then lists its replicas. A host of an earlier release has no mark.
+    /// Marks a host as drained, and then lists its replicas.
     async fn search_drained(
         &self,
         host: &HostStatus,
         search: &mut Search,
     ) -> Result<(), GroupError> {
         if !host.details.is_drained && !host.hangs && host.failure.is_none() {
-            self.hosts.send(host.id, encode(&Request::Drain, &[]), self.options.deadline).await?;
+            self.hosts.ask(host.id, &Request::Drain, self.options.deadline).await?;
         }
         let visit = |it: GroupStatus| {
             search.remaining.extend((!host.hangs).then_some(it.id));

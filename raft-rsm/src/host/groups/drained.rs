@@ -20,7 +20,7 @@ use crate::host::log::SharedLog;
 use crate::host::protocol::Terms;
 use crate::host::{GroupError, GroupId};
 
-/// Earlier releases read this label as that of a moved group, which does no harm.
+/// The label begins like that of a moved group, so that every reader of labels can decode it.
 fn label(is_drained: bool) -> Vec<u8> {
     [Record::Moved.encode(), vec![is_drained.into()]].concat()
 }

@@ -8,7 +8,7 @@
 //!
 //! But a host must also recognise its own founder after a restart, to complete an interrupted creation, and must not
 //! recognise it after the loss of its disk. So one part of a founder's incarnation is random, and the rest is a hash
-//! of that part and of the host's directory. The origin is a hash of all founders' incarnations, as in earlier releases.
+//! of that part and of the host's directory. The origin is a hash of all founders' incarnations.
 
 use raft_core::{Configuration, Incarnation, Member, NodeId};
 
@@ -96,9 +96,9 @@ impl Groups {
     fn own_founder(&self, group: GroupId, founders: &[Member]) -> Option<Incarnation> {
         let hosts = Vec::from_iter(founders.iter().map(|it| it.id));
         let own = founders.iter().find(|it| it.id == self.parts.identity.node)?.incarnation?;
-        // Release 0.1.3 and earlier draw no random bits, and may have made the reservation before an upgrade.
-        let is_of_earlier_release = own.0 == self.hash_of_creation(group, &hosts);
-        (is_of_earlier_release || own == self.incarnation_of_founder(group, &hosts, own.0))
+        // For stored data: a reservation of release 0.1.3 or earlier has no random bits.
+        let lacks_random_bits = own.0 == self.hash_of_creation(group, &hosts);
+        (lacks_random_bits || own == self.incarnation_of_founder(group, &hosts, own.0))
             .then_some(own)
     }
 

@@ -15,7 +15,7 @@
 //! copies, the next start writes them again from the segments. The delay therefore does harm only if a power
 //! failure erases a copy, and the disk also loses the sector that holds the original record.
 //!
-//! Release 0.1.2 neither reads nor writes copies. The first start after an upgrade writes the missing ones.
+//! A log that release 0.1.2 has stored has no copies. A start writes the missing ones.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

@@ -63,7 +63,7 @@ impl Mending {
         // correct. The block cannot be mended, so the lists of its records survive only in that file, which
         // must therefore be durable.
         let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
-        // Just after an upgrade from an older release, the file of copies is missing, and the reserve may
+        // In a log that release 0.1.2 has stored, the file of copies is missing, and the reserve may
         // still be too small to move the segment's live data. Creating the file could then take the space
         // that this move needs. Moves matter more than copies, so a missing file is created only if enough
         // space remains for the move.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::GroupId;
 
-/// The fields that release 0.1.3 lacks, in the order in which they are sent.
+/// The order of the fields is part of the protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Details {
@@ -21,13 +21,6 @@ pub struct Details {
     pub(crate) addresses: BTreeMap<NodeId, String>,
     /// For each concern: the number of replicas that have it, and the first of their groups.
     pub concerns: BTreeMap<Concern, (usize, GroupId)>,
-}
-
-impl Details {
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        // The serialization cannot fail for these types.
-        postcard::to_allocvec(self).unwrap_or_default()
-    }
 }
 
 /// The main reason why a replica needs attention. The order of the variants is part of the protocol.

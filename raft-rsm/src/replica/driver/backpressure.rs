@@ -12,7 +12,7 @@
 //! | file | a command waits | it is refused |
 //! |---|---|---|
 //! | `large.rs` | if it is large, while short ones overtake it | |
-//! | `batch.rs` | for a few milliseconds to share a write, or for the first version of a new database | |
+//! | `batch.rs` | for a few milliseconds to share a write | |
 //! | `window.rs` | while the machine has enough work, unless it only opens a session | |
 //! | `gate.rs` | while the leader is not ready ([`gate::Hold`]) | if the leader cannot accept it, whatever the load |
 //! | `throttle.rs` | for its turn, once the window or a hold has stopped it | if it has waited too long, which is sooner if a stalled leader hands over |
@@ -65,6 +65,7 @@ use crate::status::Status;
 /// While requests wait, the driver looks for late ones at this interval. It looks for room in each round.
 const LOOK_EACH: Duration = Duration::from_millis(20);
 
+#[derive(Default)]
 pub(super) struct Backpressure {
     pub(super) gate: Gate,
     batch: Batch,
@@ -99,16 +100,6 @@ pub(super) struct DriverParts<'d> {
 }
 
 impl Backpressure {
-    pub(super) fn new(has_database: bool, state: &State) -> Backpressure {
-        let gate = Gate::new(has_database, state);
-        Backpressure {
-            gate,
-            batch: Batch::default(),
-            unused: UnusedBytes::default(),
-            pressure: None,
-        }
-    }
-
     /// Returns the number of the commands and operations that wait here, and the size of these commands.
     pub(super) fn load(&self) -> Load {
         let Some(it) = &self.pressure else { return self.batch.load() };
@@ -116,7 +107,7 @@ impl Backpressure {
     }
 
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
-        let batch_at = self.batch.next_deadline(&self.gate, state);
+        let batch_at = self.batch.next_deadline(state);
         let Some(it) = &self.pressure else { return batch_at };
         let own_at = if self.has_throttled() { Some(it.look_at) } else { it.report.ends_at };
         own_at.map_or(batch_at, |at| at.min(batch_at))

@@ -46,6 +46,7 @@ pub(crate) fn leader_with_followers() -> (State, Vec<Node>) {
     assert_eq!(state.node.role(), Role::Leader);
     state.clock.own_term_applied(state.node.term(), Duration::ZERO, state.now);
     state.up_to_date_in = Some(state.node.term());
+    state.in_force.library = crate::versions::LIBRARY;
     state.applied = state.node.commit();
     state.queued = state.node.commit();
     (state, others)
@@ -62,8 +63,7 @@ pub(crate) fn follow_node_2(state: &mut State) {
 
 /// The duties of a machine with version 1. `listed` holds the nodes of the connector, if there is one.
 pub(crate) fn duties(state: &mut State, listed: Option<Vec<NodeId>>) -> Duties {
-    let machine =
-        MachineVersions { latest: 1, offered: 1, dated: Box::default(), migrations: None };
+    let machine = MachineVersions { latest: 1, offered: 1, migrations: None };
     Duties::new(state, &Stored::default(), None, machine, listed, 0)
 }
 

@@ -237,6 +237,8 @@ impl Driver {
             Completion::PeerStatus(peer, status) => {
                 duties.peer_status_arrived(peer, status.map(|status| *status), state);
             }
+            Completion::OldPeer(peer) => duties.old_peer_answered(peer, state),
+            Completion::OldCaller => duties.old_caller_arrived(state),
             // Only the host needs this input, and `Hosting::begin_round` has already handled it.
             Completion::Awaited => {}
             Completion::AskFollowers(respond) => {

@@ -29,7 +29,7 @@ use crate::status::Status;
 use crate::storage::baseline::{Baseline, BaselineFile};
 use crate::storage::{ReplicaFiles, SharedStorage, StorageError};
 use crate::sync::{Pace, Permits};
-use crate::transport::request::status_of;
+use crate::transport::request::{NoStatus, try_status_of};
 use crate::transport::{Connector, Packet, SnapshotChunk};
 use crate::{Runtime, Storage, Transport};
 
@@ -251,9 +251,13 @@ impl Io {
     pub(super) fn ask_status(&mut self, peer: NodeId, timeout: Duration) {
         let Some(connector) = self.connector.clone() else { return };
         self.calls.get_or_insert_default().push(Box::pin(async move {
-            match status_of(&*connector, peer, timeout).await {
-                None if connector.lacks_replica(peer) => Completion::NoReplica(peer),
-                status => Completion::PeerStatus(peer, status.map(Box::new)),
+            match try_status_of(&*connector, peer, timeout).await {
+                Ok(status) => Completion::PeerStatus(peer, Some(Box::new(status))),
+                Err(NoStatus::TooOld(_)) => Completion::OldPeer(peer),
+                Err(NoStatus::Failed(_)) if connector.lacks_replica(peer) => {
+                    Completion::NoReplica(peer)
+                }
+                Err(NoStatus::Failed(_)) => Completion::PeerStatus(peer, None),
             }
         }));
     }

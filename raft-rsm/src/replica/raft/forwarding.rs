@@ -26,7 +26,7 @@ use crate::{Principal, StateMachine};
 /// - A response that postcard cannot carry gives [`ProposeError::NoResponse`] at a follower. The leader
 ///   returns the response, and logs one warning if the cluster has other members.
 /// - [`ProposeError::NotLeader`] means that no leader was reached in time. It is returned at once
-///   if the leader runs release 0.1.1 or older, if one of the two nodes refuses the other's
+///   if one of the two nodes refuses the other's
 ///   certificate, or if this node cannot call other nodes ([`crate::Transport::connector`]).
 ///
 /// The node calls the leader with its own certificate. The commands in progress are limited by

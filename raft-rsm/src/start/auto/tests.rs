@@ -45,7 +45,10 @@ impl Connector for Scripted {
             }
             Other::Running(first) => {
                 let status = new_status(to, Configuration::default());
-                protocol::encode_response(Ok(&Status { configuration: first, ..status }))
+                protocol::encode_response_in(
+                    protocol::STATUS_FORM,
+                    Ok(&Status { configuration: first, ..status }),
+                )
             }
         })
     }

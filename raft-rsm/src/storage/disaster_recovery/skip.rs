@@ -17,7 +17,7 @@ use super::super::fs::FileSystem;
 use super::super::wal::LogReader;
 use super::super::{StorageError, snapshots};
 use crate::codec::image::ImageHeader;
-use crate::codec::payload::{self, Content, Draft, Skip};
+use crate::codec::payload::{self, Content, Draft};
 use crate::runtime::Runtime;
 
 /// The range of plausible clock readings, in microseconds since 1970: the years 2005 to 2255. An `f64`
@@ -50,13 +50,7 @@ pub(super) fn payload(
         let margin = (1 << 32) + (runtime.random() >> 32);
         return Draft::recovered((highest - index).saturating_add(margin));
     }
-    match skipped {
-        // The entry stores either how many indexes to skip (`Skip::By`), or the index at which to continue
-        // (`Skip::To`). `Skip::By` is preferred, because release 0.1.1 cannot read `Skip::To`. But the count
-        // for `Skip::By` can be computed only if `skipped` is known.
-        Some(_) => Draft::recovered(Skip::To(to).count(index)),
-        None => Draft::recovered_to(to),
-    }
+    Draft::recovered_to(to)
 }
 
 /// Returns how many indexes earlier recoveries have skipped up to the entry `last`. Returns `None` if this

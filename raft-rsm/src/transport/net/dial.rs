@@ -31,8 +31,7 @@ pub(crate) struct Dialled {
     pub(crate) reader: FrameReader,
     /// The identity of the node that accepted the connection.
     pub(crate) identity: Identity,
-    /// The random [`RunId`] that identifies the accepting node's process. `None` if this side is a client, or
-    /// the node sends no run id.
+    /// The random [`RunId`] that identifies the accepting node's process. `None` if this side is a client.
     pub(crate) run: Option<RunId>,
 }
 

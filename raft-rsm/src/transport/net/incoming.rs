@@ -15,7 +15,7 @@ use super::handshake::{
 };
 use super::packets::receive_packets;
 use super::reader::{FrameReader, ReadError};
-use super::runs::{Connected, Process, RunId};
+use super::runs::{Connected, NO_RUN_ID, Process, RunId};
 use crate::codec::refusal::NO_DATA;
 use crate::sync::{OnDrop, lock};
 use crate::transport::FOREIGN_PEERS_MAX;
@@ -211,7 +211,7 @@ fn authorize(
 }
 
 /// Reads the [`RunId`] (a random id of the peer's process) that follows the hello. Refuses the peer if it is
-/// a clone. Returns `None` for a connection without a run id.
+/// a clone. Returns `None` for a client.
 async fn admit_run(
     endpoint: &Endpoint,
     reader: &mut FrameReader,
@@ -219,23 +219,11 @@ async fn admit_run(
 ) -> Result<Option<Connected>, Refused> {
     let Dialler::Peer { node, incarnation, address } = dialler.clone() else { return Ok(None) };
     let Endpoint { runs, context, .. } = endpoint;
-    // A peer sends its run id in the same write as its hello, but an older release sends none. Always waiting
-    // for the id would delay each connection from an older release. So this node waits only if a clone is
-    // possible: a process with the same identity is connected, and has sent a run id. Otherwise the node
-    // reads the id only if it is already in the buffer.
-    let is_contested = runs.holder(node, incarnation).flatten().is_some();
-    let wait = if is_contested { context.limits.connect_timeout } else { Duration::ZERO };
-    let run = reader.next_within(wait).await.ok().and_then(|frame| RunId::of_frame(&frame));
-    if run.is_none() && !is_contested {
-        return Ok(None);
-    }
+    let frame = reader.next_within(context.limits.handshake_timeout).await;
+    let run = frame.ok().and_then(|frame| RunId::of_frame(&frame));
+    let run = run.ok_or_else(|| Refusal::Other.because(NO_RUN_ID.to_owned()))?;
     let from = || Some(reader.connection.peer_address?.ip().to_string());
     let address = address.or_else(from).unwrap_or_default();
-    match runs.connect(Process { node, incarnation, run, address }, &*context.runtime).await {
-        // Keep the connection in `Runs` only if it has a run id. The process may have sent an id that has not
-        // arrived yet. If the process were recorded without an id, its next connection, with the id, would
-        // look like another process, and would be refused as a clone.
-        Ok(connected) => Ok(run.map(|_| connected)),
-        Err(reason) => Err(Refusal::DuplicateNode.because(reason)),
-    }
+    let connected = runs.connect(Process { node, incarnation, run, address }, &*context.runtime);
+    connected.await.map(Some).map_err(|reason| Refusal::DuplicateNode.because(reason))
 }

@@ -23,7 +23,7 @@ use super::endpoint::Endpoint;
 use super::handshake::{Hello, Refusal};
 use super::queue::{BatchQueue, PushError};
 use super::reader::FrameReader;
-use super::runs::{Connected, Process};
+use super::runs::{Connected, NO_RUN_ID, Process};
 use super::target::{ADDRESSES_MAX, Dial, Target};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::codec::packet_codec::packet_bytes;
@@ -216,7 +216,9 @@ impl Link {
             );
             return Err(DialError(Failure::Refused(Refusal::OtherIncarnation), text));
         }
-        let process = Process { node, incarnation, run: dialled.run, address: address.to_owned() };
+        let lacks_run = || DialError(Failure::Other, format!("{address}: {NO_RUN_ID}"));
+        let run = dialled.run.ok_or_else(lacks_run)?;
+        let process = Process { node, incarnation, run, address: address.to_owned() };
         match endpoint.runs.connect(process, &*self.context.runtime).await {
             Ok(connected) => Ok((dialled, connected)),
             Err(reason) => Err(DialError(Failure::Refused(Refusal::DuplicateNode), reason)),

@@ -45,6 +45,8 @@ const FRAME_TAG: u8 = 2;
 /// The prefix of the run id in the text of a `HelloAnswer`.
 const TEXT_TAG: &str = "run ";
 
+pub(crate) const NO_RUN_ID: &str = "the handshake lacks the id of the process";
+
 /// A random id that identifies one run of a node. Each new transport gets a new one.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RunId(pub(crate) u64);
@@ -52,7 +54,7 @@ pub(crate) struct RunId(pub(crate) u64);
 impl RunId {
     /// Adds a keep-alive frame whose body is [`FRAME_TAG`] and this run id. A dialling node sends this frame
     /// right after its `Hello`. The id needs a separate frame because the format of `Hello` has no room for
-    /// another field. A keep-alive frame is used because older releases ignore its body.
+    /// another field.
     pub(crate) fn add_frame(self, batch: &mut WriteBatch) {
         batch.keep_alive(&[&[FRAME_TAG][..], &self.0.to_le_bytes()].concat());
     }
@@ -63,7 +65,7 @@ impl RunId {
     }
 
     /// Appends this run id as text to a `HelloAnswer` that accepts a peer. The text goes into the field that
-    /// would otherwise hold the reason for a refusal. Older releases ignore that field in an accepting answer.
+    /// would otherwise hold the reason for a refusal.
     pub(crate) fn add_text(self, answer: &mut BytesMut) {
         answer.put_slice(format!("{TEXT_TAG}{:016x}", self.0).as_bytes());
     }
@@ -79,8 +81,7 @@ impl RunId {
 pub(crate) struct Process {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
-    /// `None` if the process runs an older release, which sends no run id.
-    pub(crate) run: Option<RunId>,
+    pub(crate) run: RunId,
     /// The address of the process, for error messages.
     pub(crate) address: String,
 }
@@ -148,7 +149,7 @@ impl Runs {
     #[must_use]
     pub fn simulate(&self, of: Identity, run: u64, now: Duration) -> Option<Box<dyn Send>> {
         let Identity { node, incarnation, .. } = of;
-        let process = Process { node, incarnation, run: Some(RunId(run)), address: String::new() };
+        let process = Process { node, incarnation, run: RunId(run), address: String::new() };
         Some(Box::new(self.connect_at(process, now).ok()?))
     }
 
@@ -156,7 +157,7 @@ impl Runs {
         let Process { node, incarnation, address, .. } = &process;
         let key = (*node, *incarnation);
         let State { holders, clones } = &mut *lock(&self.state);
-        if process.run.is_some_and(|run| clones.contains(&run)) {
+        if clones.contains(&process.run) {
             return Err(format!(
                 "the process at {address} is refused as a clone: it has run beside another process \
                  of node {node} with data directory {incarnation}; stop it, or restart it if it has \
@@ -170,16 +171,14 @@ impl Runs {
             holder.connections += 1;
             return Ok(Connected { state: Arc::clone(&self.state), key });
         }
-        if let Some(run) = process.run {
-            if holder.refused.len() >= RUNS_MAX {
-                holder.refused.pop_first();
-            }
-            let (since, refusals) = holder.refused.entry(run).or_insert((now, 0));
-            *refusals = refusals.saturating_add(1);
-            if *refusals >= REFUSALS_MIN && now.saturating_sub(*since) > self.overlap_max {
-                clones.truncate(RUNS_MAX - 1);
-                clones.push_front(run);
-            }
+        if holder.refused.len() >= RUNS_MAX {
+            holder.refused.pop_first();
+        }
+        let (since, refusals) = holder.refused.entry(process.run).or_insert((now, 0));
+        *refusals = refusals.saturating_add(1);
+        if *refusals >= REFUSALS_MIN && now.saturating_sub(*since) > self.overlap_max {
+            clones.truncate(RUNS_MAX - 1);
+            clones.push_front(process.run);
         }
         let connected = &holder.process.address;
         Err(format!(
@@ -190,9 +189,8 @@ impl Runs {
         ))
     }
 
-    /// Returns `None` if no process with this identity is connected. Otherwise returns its run id, which is
-    /// `None` for an older release.
-    pub(crate) fn holder(&self, node: NodeId, incarnation: Incarnation) -> Option<Option<RunId>> {
+    /// Returns the run id of the connected process with this identity.
+    fn holder(&self, node: NodeId, incarnation: Incarnation) -> Option<RunId> {
         lock(&self.state).holders.get(&(node, incarnation)).map(|holder| holder.process.run)
     }
 }
@@ -215,36 +213,35 @@ mod tests {
     use super::*;
     use crate::testing::fakes::Manual;
 
-    fn process(run: Option<u64>) -> Process {
+    fn process(run: u64) -> Process {
         let node = NodeId(2);
         let incarnation = Incarnation(7);
-        Process { node, incarnation, run: run.map(RunId), address: "host:1".to_owned() }
+        Process { node, incarnation, run: RunId(run), address: "host:1".to_owned() }
     }
 
-    fn connect(runs: &Runs, run: Option<u64>, at_seconds: u64) -> Option<Connected> {
+    fn connect(runs: &Runs, run: u64, at_seconds: u64) -> Option<Connected> {
         runs.connect_at(process(run), Duration::from_secs(at_seconds)).ok()
     }
 
     #[test]
     fn other_run_is_refused_until_last_connection_ends() {
         let runs = Runs::new(&TcpLimits::default());
-        for connection in [(); 2].map(|()| connect(&runs, Some(1), 0).unwrap()) {
-            assert!(connect(&runs, Some(2), 0).is_none());
-            assert!(connect(&runs, None, 0).is_none(), "an older program is another run");
+        for connection in [(); 2].map(|()| connect(&runs, 1, 0).unwrap()) {
+            assert!(connect(&runs, 2, 0).is_none());
             drop(connection);
         }
-        assert!(connect(&runs, Some(2), 0).is_some());
+        assert!(connect(&runs, 2, 0).is_some());
         assert!(lock(&runs.state).holders.is_empty());
     }
 
     #[test]
     fn known_clone_does_not_replace_restarting_original() {
         let runs = Runs::new(&TcpLimits::default());
-        let original = connect(&runs, Some(1), 0);
-        assert!((0..=11).all(|second| connect(&runs, Some(2), second).is_none()));
+        let original = connect(&runs, 1, 0);
+        assert!((0..=11).all(|second| connect(&runs, 2, second).is_none()));
         drop(original);
-        assert!(connect(&runs, Some(2), 12).is_none());
-        assert!(connect(&runs, Some(3), 13).is_some());
+        assert!(connect(&runs, 2, 12).is_none());
+        assert!(connect(&runs, 3, 13).is_some());
     }
 
     #[test]
@@ -252,10 +249,10 @@ mod tests {
         // In the second case, this node was paused.
         for refused_at in [&[0, 0, 0, 0, 1, 2, 3, 4, 5][..], &[0, 60]] {
             let runs = Runs::new(&TcpLimits::default());
-            let dead = connect(&runs, Some(1), 0);
-            assert!(refused_at.iter().all(|second| connect(&runs, Some(2), *second).is_none()));
+            let dead = connect(&runs, 1, 0);
+            assert!(refused_at.iter().all(|second| connect(&runs, 2, *second).is_none()));
             drop(dead);
-            assert!(connect(&runs, Some(2), 61).is_some());
+            assert!(connect(&runs, 2, 61).is_some());
         }
     }
 
@@ -263,8 +260,8 @@ mod tests {
     fn new_run_waits_for_end_of_old_connection() {
         let runs = Runs::new(&TcpLimits::default());
         let runtime = Manual::default();
-        let killed = connect(&runs, Some(1), 0);
-        let mut restarted = Box::pin(runs.connect(process(Some(2)), &runtime));
+        let killed = connect(&runs, 1, 0);
+        let mut restarted = Box::pin(runs.connect(process(2), &runtime));
         assert!((&mut restarted).now_or_never().is_none());
         drop(killed);
         runtime.advance(LOOK_AGAIN);
@@ -274,8 +271,8 @@ mod tests {
     #[test]
     fn other_incarnation_is_no_clone() {
         let runs = Runs::new(&TcpLimits::default());
-        let _first = connect(&runs, Some(1), 0);
-        let replaced = Process { incarnation: Incarnation(8), ..process(Some(2)) };
+        let _first = connect(&runs, 1, 0);
+        let replaced = Process { incarnation: Incarnation(8), ..process(2) };
         assert!(runs.connect_at(replaced, Duration::ZERO).is_ok());
     }
 

@@ -78,9 +78,13 @@ pub(super) fn parse<T: PemObject>(
     let text = text.replace("-----BEGIN ", "\n-----BEGIN ");
     let text = text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     // The message leaves out the parser's error, because that error could quote part of a private key.
-    match T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
-        Ok(items) if !items.is_empty() => Ok(items),
-        parsed => Err(TlsError::at(&dir.join(name), no_items(name, bytes, &text, parsed.is_ok()))),
+    let parsed = T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().ok();
+    // The parser also skips an item in UTF-16, which Windows PowerShell appends even to a file in ASCII.
+    match parsed.filter(|_| !text.contains("B\0E\0G\0I\0N")) {
+        Some(items) if !items.is_empty() => Ok(items),
+        parsed => {
+            Err(TlsError::at(&dir.join(name), no_items(name, bytes, &text, parsed.is_some())))
+        }
     }
 }
 

@@ -23,7 +23,6 @@ pub(crate) struct Survey {
     /// The hash of the whole value's type, under which variants are verified. Nothing is verified under zero.
     root: u64,
     enum_count: u64,
-    ignores_variants: bool,
 }
 
 #[derive(Copy, Clone, Debug)]
@@ -53,13 +52,6 @@ impl Survey {
         survey.add(value).map(|()| survey)
     }
 
-    /// Finds the mistakes that show without a reader.
-    pub(crate) fn check_unread<T: Serialize>(value: &T) -> Result<(), Unfit> {
-        let mut survey = Survey { ignores_variants: true, ..Survey::default() };
-        survey.add(value)?;
-        survey.left_out().map_or(Ok(()), |unfit| Err(Unfit::NotReadBack(Box::new(unfit))))
-    }
-
     #[inline]
     pub(super) fn without_verified(root: TypeId) -> Survey {
         Survey { root: verified::key(root), ..Survey::default() }
@@ -85,8 +77,7 @@ impl Survey {
         self.enum_count += 1;
         let address = |name: Name| name.as_ptr().addr() as u64;
         let key = verified::key((self.root, address(place), address(name), u64::from(number)));
-        let is_wanted = !self.ignores_variants && !verified::contains(key);
-        if is_wanted && self.variants.iter().all(|it| it.key != key) {
+        if !verified::contains(key) && self.variants.iter().all(|it| it.key != key) {
             self.variants.push(Variant { owner, place, name, number, position, key });
         }
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serializer};
 
 use super::*;
 use crate::user_types::state::UnfitState;
-use crate::{SnapshotView, checked_snapshot_of, snapshot_of};
+use crate::{SnapshotView, checked_snapshot_of};
 
 trait Sample: Serialize + DeserializeOwned + Clone + Send + 'static {}
 
@@ -149,7 +149,6 @@ fn left_out_field_is_refused_even_if_the_bytes_decode() {
     let bytes = postcard::to_allocvec(&order("")).unwrap();
     assert_eq!(versions::from_bytes_in::<Order>(1, &bytes).unwrap().count, 1);
     assert_refused(order(""), "`note`");
-    assert!(matches!(refusal(&*snapshot_of(&order(""))), Some(Unfit::NotReadBack(_))));
     assert_passes(order("soon"));
 }
 
@@ -172,7 +171,6 @@ fn flattened_field_is_refused() {
         rest: BTreeMap<String, u8>,
     }
     assert_refused(Open::default(), "Open` does not announce");
-    assert!(refusal(&*snapshot_of(&Open::default())).is_some());
 }
 
 #[test]

@@ -64,10 +64,10 @@ impl StateMachine for List {
     fn snapshot(&self) -> Box<dyn SnapshotView> {
         let committed = Arc::clone(&self.committed);
         if self.fault != Fault::ViewMoves {
-            return raft_rsm::snapshot_of(&*committed.lock().unwrap());
+            return raft_rsm::checked_snapshot_of(&*committed.lock().unwrap());
         }
         Box::new(move |image: &mut dyn io::Write| {
-            raft_rsm::snapshot_of(&*committed.lock().unwrap()).write_to(image)
+            raft_rsm::checked_snapshot_of(&*committed.lock().unwrap()).write_to(image)
         })
     }
 

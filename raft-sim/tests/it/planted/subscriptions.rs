@@ -40,7 +40,7 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.state)
+        raft_rsm::checked_snapshot_of(&self.state)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

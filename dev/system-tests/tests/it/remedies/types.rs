@@ -7,16 +7,13 @@ use std::io::{self, Read};
 use raft_rsm::testing::{from_bytes_in, to_bytes_in};
 use raft_rsm::{
     Context, SelfDescribing, Since, SnapshotView, StateMachine, block_on, checked_snapshot_of,
-    restore_into, snapshot_of, with_causes,
+    restore_into, with_causes,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use test_cluster::Kind;
 use test_support::eventually;
-
-use crate::logs::{count_lines, record_logs};
-use crate::own_process::in_own_process;
 
 /// The commands and responses of one release. All releases have the same default command.
 trait Release:
@@ -313,21 +310,7 @@ fn renamed_field_in_the_wrapper_needs_its_stored_name() {
 
 #[test]
 fn unreadable_unchecked_image_warns_against_restarts() {
-    let mut image = Vec::new();
-    snapshot_of(&json!(1)).write_to(&mut image).unwrap();
+    let image = postcard::to_allocvec(&json!(1)).unwrap();
     let error = restore_into(&mut Value::Null, &mut image.as_slice()).unwrap_err();
     assert_says(&error.to_string(), &["restart no other node"]);
-}
-
-/// Runs in a process of its own, because other tests call `snapshot_of` too.
-#[test]
-fn snapshot_of_warns_once() {
-    in_own_process("snapshot_of_warns_once", || {
-        record_logs();
-        let warnings = || count_lines(&["WARN", "`snapshot_of` can lose all data"]);
-        checked_snapshot_of(&1).write_to(&mut io::sink()).unwrap();
-        assert_eq!(warnings(), 0);
-        drop([snapshot_of(&1), snapshot_of(&"another type")]);
-        assert_eq!(warnings(), 1);
-    });
 }

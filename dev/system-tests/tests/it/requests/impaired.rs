@@ -41,7 +41,7 @@ impl StateMachine for Slow {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.commands)
+        raft_rsm::checked_snapshot_of(&self.commands)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {

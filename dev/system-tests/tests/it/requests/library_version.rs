@@ -1,38 +1,70 @@
-//! The version of the library comes into force once all members offer it.
+//! Every cluster has version 3 of the library before its first command.
 
-use raft_rsm::{Options, StateMachine, block_on};
+use std::io::{self, Read};
+
+use raft_rsm::{Begin, Context, SnapshotView, StateMachine, block_on};
 use test_cluster::{Kind, Site, on_each_kind};
-use test_support::eventually;
 
-use crate::hosts::Sum;
+/// Responds whether its command has a date. `VERSION` is the version of the machine.
+struct HasDate<const VERSION: u32>;
 
-fn hold_back(options: &mut Options) {
-    options.version_max = <Sum as StateMachine>::version();
+impl<const VERSION: u32> StateMachine for HasDate<VERSION> {
+    type Command = ();
+    type Response = bool;
+    type Query = ();
+    type Answer = ();
+
+    fn service_name() -> Option<&'static str> {
+        Some("dates")
+    }
+
+    fn version() -> u32 {
+        VERSION
+    }
+
+    fn apply(&mut self, context: &Context, (): ()) -> bool {
+        context.date().is_some()
+    }
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::checked_snapshot_of(&())
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut (), image)
+    }
 }
 
-fn versions(site: &Site<Sum>) -> Vec<u32> {
-    site.nodes.values().map(|raft| raft.status().library_version).collect()
+#[track_caller]
+fn assert_first_command_has_version_3<const VERSION: u32>(site: &Site<HasDate<VERSION>>) {
+    assert_eq!(block_on(site.client.propose_once(b"first", &())), Ok(true));
+    let ids = Vec::from_iter(site.nodes.keys().copied());
+    site.wait_for(&ids, |status| status.library_version == 3);
 }
 
-fn version_waits_for_the_last_member_and_then_stays(kind: Kind) {
-    let mut site = Site::stopped(kind, 3, |_| Sum::<0>(0));
-    site.set_options(hold_back).found(&[1, 2, 3]);
-    site.set_options(|_| {});
-    for id in 1..=3 {
-        block_on(site.client.session().propose(&1)).unwrap();
-        assert_eq!(versions(&site), [0; 3]);
-        site.restart(id);
-    }
-    eventually("the version", || (versions(&site) == [3; 3]).then_some(()));
-    site.set_options(hold_back);
-    for id in 1..=3 {
-        block_on(site.nodes[&id].snapshot()).unwrap();
-        site.restart(id);
-    }
-    assert_eq!(block_on(site.client.session().propose(&1)), Ok(4));
-    eventually("the version", || (versions(&site) == [3; 3]).then_some(()));
+fn version_max_does_not_hold_version_3_back(kind: Kind) {
+    let mut site = Site::stopped(kind, 3, |_| HasDate::<2>);
+    site.set_options(|options| options.version_max = 0).found(&[1, 2, 3]);
+    assert_first_command_has_version_3(&site);
 }
 
 on_each_kind! {
-    version_waits_for_the_last_member_and_then_stays
+    version_max_does_not_hold_version_3_back
+}
+
+fn begin_without_node_3<const VERSION: u32>() -> Site<HasDate<VERSION>> {
+    let mut site = Site::stopped(Kind::Files, 3, |_| HasDate);
+    site.begin(1, Begin::Anew);
+    site.begin(2, Begin::Anew);
+    site
+}
+
+#[test]
+fn member_that_never_starts_does_not_hold_version_3_back() {
+    assert_first_command_has_version_3(&begin_without_node_3::<1>());
+    let site = begin_without_node_3::<2>();
+    assert_first_command_has_version_3(&site);
+    assert_eq!(site.leader().status().version, 0, "node 3 may lack version 2 of the machine");
 }

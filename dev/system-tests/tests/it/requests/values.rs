@@ -8,7 +8,6 @@ use quickcheck::{Arbitrary, Gen};
 use raft_rsm::{ClientError, Context, SnapshotView, StateMachine, block_on};
 use serde::{Deserialize, Serialize};
 use test_cluster::{Kind, Site, on_each_kind};
-use test_support::wait_until;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Rich {
@@ -74,7 +73,7 @@ impl StateMachine for Latest {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&(self.0.clone(), self.1))
+        raft_rsm::checked_snapshot_of(&(self.0.clone(), self.1))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
@@ -85,7 +84,6 @@ impl StateMachine for Latest {
 
 fn value_arrives_once_by_each_way(kind: Kind) {
     let site = Site::<Latest>::stable(kind, 3);
-    wait_until("the version of the library", || site.leader().status().library_version > 0);
     let mut random = Gen::from_size_and_seed(8, 1);
     for count in 1..=60_u64 {
         let value = Rich::draw(&mut random, 3);
@@ -106,14 +104,6 @@ fn value_arrives_once_by_each_way(kind: Kind) {
         assert_eq!(block_on(site.client.propose_once(&name, &other)), Err(ClientError::NameTaken));
         assert_eq!(block_on(site.client.query(&0)).unwrap().0, Some(value));
     }
-}
-
-fn map_is_applied_while_the_version_is_held_back(kind: Kind) {
-    let mut site = Site::stopped(kind, 3, |_| Latest::default());
-    site.set_options(|options| options.version_max = 1).found(&[1, 2, 3]);
-    wait_until("the version of the machine", || site.leader().status().version == 1);
-    let map = Rich::Set([1, 2].into());
-    assert_eq!(block_on(site.client.propose_once(b"name", &map)), Ok(1));
 }
 
 #[track_caller]
@@ -144,7 +134,6 @@ fn request_beyond_a_limit_names_it(kind: Kind) {
 }
 
 on_each_kind! {
-    map_is_applied_while_the_version_is_held_back
     ; except on own storage:
     value_arrives_once_by_each_way
     request_beyond_a_limit_names_it

@@ -7,7 +7,6 @@
 //!   small batches would soon reach that limit, and the leader could send nothing for the rest of the round
 //!   trip.
 //! - Large commands let short ones overtake them (`large.rs`).
-//! - The first commands of a new database wait for its version (`gate.rs`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,7 +14,6 @@ use std::time::Duration;
 use raft_core::LogIndex;
 
 use super::Proposal;
-use super::gate::Gate;
 use super::large::LargeCommands;
 use crate::error::ProposeError;
 use crate::replica::driver::state::State;
@@ -65,8 +63,8 @@ impl Batch {
         self.commands.push_back(proposal);
     }
 
-    pub(super) fn is_due(&self, gate: &Gate, state: &State) -> bool {
-        self.due_at(gate, state) <= state.now
+    pub(super) fn is_due(&self, state: &State) -> bool {
+        self.due_at(state) <= state.now
     }
 
     /// Adds the large commands that are due, and returns whether there were any. `throttled` commands have left the
@@ -114,11 +112,9 @@ impl Batch {
             && state.leads()
     }
 
-    fn due_at(&self, gate: &Gate, state: &State) -> Duration {
+    fn due_at(&self, state: &State) -> Duration {
         if self.commands.is_empty() {
             Duration::MAX
-        } else if let Some(until) = gate.awaits_first_version_until(state) {
-            until
         } else if (state.writing_since.is_some() || self.has_many_uncommitted(state))
             && self.bytes < BATCH_BYTES_MAX
         {
@@ -128,9 +124,9 @@ impl Batch {
         }
     }
 
-    pub(super) fn next_deadline(&self, gate: &Gate, state: &State) -> Duration {
+    pub(super) fn next_deadline(&self, state: &State) -> Duration {
         let large_at = self.large.as_ref().map_or(Duration::MAX, |large| large.next_deadline());
-        self.due_at(gate, state).min(large_at)
+        self.due_at(state).min(large_at)
     }
 
     pub(super) fn shrink(&mut self) {

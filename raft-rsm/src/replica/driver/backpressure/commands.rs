@@ -61,13 +61,12 @@ impl Backpressure {
         if self.pressure.as_ref().is_some_and(|it| it.awaits_shutdown()) {
             return proposal.respond.fail(ProposeError::Stopped);
         }
-        self.gate.command_arrived(state);
         self.batch.push(proposal, state);
     }
 
     /// Releases the batch and the large commands, if they are due.
     pub(crate) fn release_due(&mut self, driver: &mut DriverParts<'_>) {
-        if self.batch.is_due(&self.gate, driver.state) {
+        if self.batch.is_due(driver.state) {
             self.release_batch(driver);
         }
         if self.batch.add_due_large(self.throttled_commands(), driver.state) {

@@ -46,7 +46,7 @@ impl Backpressure {
 
     fn room_for_queries(&mut self, wanted: usize, driver: &DriverParts<'_>) -> usize {
         let are_few = driver.callers.pending().queries.count <= WINDOW_MIN;
-        // After `Busy`, a client of an earlier release would stay with a blocked machine.
+        // A blocked machine is no overload, so its queries wait for their own deadlines.
         if wanted == 0 || are_few || driver.duties.is_machine_blocked() {
             return wanted;
         }

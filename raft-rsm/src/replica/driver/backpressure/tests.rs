@@ -28,7 +28,7 @@ impl Stand {
     fn new() -> Stand {
         let (mut state, followers) = leader_with_followers();
         let (callers, metrics, receipts) = Default::default();
-        let backpressure = Backpressure::new(false, &state);
+        let backpressure = Backpressure::default();
         let duties = duties(&mut state, None);
         Stand { backpressure, state, followers, duties, callers, metrics, receipts }
     }
@@ -191,6 +191,7 @@ fn new_leader_holds_commands_until_its_state_is_loaded() {
         stand.state.is_machine_behind = is_behind;
         assert_eq!(stand.propose(1, Local), backlog);
         stand.state.up_to_date_in = term;
+        stand.state.in_force.library = latest;
         assert_eq!(stand.pass(MS), 1);
     }
 }

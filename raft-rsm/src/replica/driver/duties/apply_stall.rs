@@ -3,7 +3,7 @@
 //! whose state machine works.
 //!
 //! If the entry takes long on every node, leadership must not move around for ever. Followers usually report
-//! that they lag too, but those of earlier releases do not. So two more rules apply:
+//! that they lag too, but a report can be late or lost. So two more rules apply:
 //!
 //! - If a node becomes the leader again while it applies the same entry, it waits four times as long before the
 //!   next transfer. The node does not stop transferring, because perhaps only its own state machine hangs.

@@ -11,7 +11,7 @@ use crate::replica::driver::state::State;
 impl Duties {
     pub(crate) fn begin_trial(&mut self, state: &mut State) {
         let upgrade = &mut self.upgrade;
-        *upgrade = Upgrade::new(2, Box::default(), Some(NonZeroU16::MIN));
+        *upgrade = Upgrade::new(2, Some(NonZeroU16::MIN));
         upgrade.run(state);
         for id in state.other_members() {
             upgrade.heard(id, upgrade.offer(state), state);

@@ -1,7 +1,5 @@
 //! The results of the duties that the rest of the driver reads.
 
-use std::time::Duration;
-
 use raft_core::NodeId;
 
 use super::Duties;
@@ -21,10 +19,6 @@ impl Duties {
         self.succession.has_waiting_caller()
     }
 
-    pub(crate) fn is_impaired(&self) -> bool {
-        self.health.own().is_some()
-    }
-
     /// Returns whether the machine restores a snapshot or hangs, and so answers no query at all.
     pub(crate) fn is_machine_blocked(&self) -> bool {
         self.snapshots.is_restoring() || self.apply_stall.is_late()
@@ -34,8 +28,8 @@ impl Duties {
         self.upgrade.is_trying(state)
     }
 
-    pub(crate) fn is_proposing_version(&self, state: &State) -> bool {
-        self.upgrade.is_proposing(state)
+    pub(crate) fn awaits_first_versions(&self, state: &State) -> bool {
+        self.upgrade.awaits_first_versions(state)
     }
 
     pub(crate) fn obstacle_to_version(&mut self, version: u32, state: &State) -> Option<String> {
@@ -52,14 +46,6 @@ impl Duties {
 
     pub(crate) fn holds_heartbeat(&self) -> bool {
         self.identity.as_ref().is_some_and(|it| it.holds_heartbeat())
-    }
-
-    pub(crate) fn may_be_behind(&self, state: &State) -> bool {
-        self.identity.as_ref().is_some_and(|it| it.may_be_behind(state))
-    }
-
-    pub(crate) fn may_offer_at(&self) -> Duration {
-        self.priorities.silent_until()
     }
 
     pub(crate) fn state_location(&self) -> StateLocation {

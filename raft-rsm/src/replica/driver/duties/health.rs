@@ -3,7 +3,7 @@
 //! A complete log does not make a node a good leader. Suppose that a follower restarts with a large state. It
 //! acknowledges entries at once, but restores its snapshot for a minute. As the leader, it would commit
 //! commands in this minute, and answer none. So a follower reports its [`Impairment`] to the leader
-//! (`health/reports.rs`). A node of an earlier release reports nothing, and so counts as able to serve.
+//! (`health/reports.rs`). A node without a report counts as able to serve.
 //!
 //! Invariant: the removal of a voter that is dead or full is never refused.
 

@@ -1,17 +1,19 @@
-//! Asks other nodes for their status, to detect two problems: another cluster has the same id as this one, or
-//! this node runs on an old copy of its data.
+//! Asks other nodes for their status, to detect three problems: another cluster has the same id as this one,
+//! this node runs on an old copy of its data, or a peer runs a release that is too old.
 //!
 //! | file | content |
 //! |---|---|
 //! | `start_check.rs` | what a starting node waits for, and which candidates may get its vote |
 //! | `history.rs` | distinguishes the nodes of this cluster from those of another one with the same id |
 //! | `sole_voter.rs` | notices that a sole voter has led on an old copy |
+//! | `old_peers.rs` | refuses the peers that are too old |
 //! | `call_schedule.rs` | when a node is asked again |
 
 mod call_schedule;
 #[cfg(test)]
 mod fixtures;
 mod history;
+mod old_peers;
 mod sole_voter;
 mod start_check;
 
@@ -21,9 +23,11 @@ use raft_core::{EntryId, Envelope, LogIndex, Message, NodeId, Restored};
 
 use self::call_schedule::CallSchedule;
 use self::history::{Admission, History, Relation};
+use self::old_peers::OldPeers;
 pub(super) use self::sole_voter::votes_alone;
 use self::sole_voter::{DIALED_WITHIN, SoleVoter};
 use self::start_check::StartCheck;
+use crate::codec::refusal::TOO_OLD;
 use crate::maps::map_of;
 use crate::replica::driver::Stored;
 use crate::replica::driver::state::{Action, State};
@@ -42,6 +46,7 @@ pub(super) struct IdentityCheck {
     /// Whether the node has led while running on an old copy. If so, it never takes part in Raft again.
     has_forked: bool,
     check: StartCheck,
+    old_peers: Option<Box<OldPeers>>,
     /// The latest heartbeat that has arrived while `check` was waiting, with the time of its arrival. The node
     /// handles it after the wait, and so finds its leader without waiting for the next one.
     held: Option<Box<(Packet, Duration)>>,
@@ -85,6 +90,7 @@ impl IdentityCheck {
             sole_voter,
             has_forked: false,
             check,
+            old_peers: None,
             held: None,
             calls,
             waits_for: None,
@@ -99,6 +105,9 @@ impl IdentityCheck {
         let Some(status) = status.filter(|status| status.id == peer) else {
             return self.check.failed(peer);
         };
+        if let Some(old_peers) = &mut self.old_peers {
+            old_peers.accept(peer);
+        }
         let node = &mut state.node;
         if self.sole_voter.is_refuted_by(&status) && !self.has_forked {
             // The node never takes part in Raft again. If it leads, `skip_term` makes it step down.
@@ -120,6 +129,19 @@ impl IdentityCheck {
         }
     }
 
+    /// Treats `peer` like a node that is down, until it sends a current status.
+    pub(super) fn refuse_old_peer(&mut self, peer: NodeId, state: &mut State) {
+        self.take_status(peer, None, state);
+        self.disconnected(peer);
+        if self.old_peers.get_or_insert_default().refuse(peer) {
+            tracing::error!(node = %state.node.id(), "node {peer} {TOO_OLD}");
+        }
+    }
+
+    pub(super) fn look_for_old_peers(&mut self, state: &State) {
+        self.old_peers.get_or_insert_default().check_again(state.other_members());
+    }
+
     /// Records whether another host has a replica of this group. If that host has answered, the driver calls
     /// this before [`IdentityCheck::take_status`].
     pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
@@ -128,6 +150,14 @@ impl IdentityCheck {
 
     /// Returns whether the node may handle `packet`.
     pub(super) fn admits(&mut self, packet: &Packet, state: &mut State) -> bool {
+        if let Some(old_peers) = &self.old_peers
+            && old_peers.needs_status_of(packet.from())
+        {
+            self.calls.want(packet.from());
+            if old_peers.refuses(packet.from()) {
+                return false;
+            }
+        }
         if self.check.is_waiting() {
             self.check.heard(packet.from(), state.now);
             if let Packet::Raft(envelope) = packet
@@ -189,6 +219,7 @@ impl IdentityCheck {
     /// Whether this node may lack committed entries. That is the case while it waits for the other nodes'
     /// statuses, and then while its leader has yet to send the entries that those nodes have reported as
     /// committed.
+    #[cfg(feature = "hosts")]
     pub(super) fn may_be_behind(&self, state: &State) -> bool {
         let (_, reported_commit) = self.check.vote_limit();
         self.check.is_waiting()
@@ -213,7 +244,8 @@ impl IdentityCheck {
                 node.trust_vote_limit();
             }
             self.report_wait(state);
-        } else if self.waits_for.is_some() && node.leader().is_some() {
+        } else if self.old_peers.is_some() || (self.waits_for.is_some() && node.leader().is_some())
+        {
             self.report_wait(state);
         }
     }
@@ -254,11 +286,15 @@ impl IdentityCheck {
     fn report_wait(&mut self, state: &mut State) {
         let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
         let holders = self.check.failed_holders(state.node.last(), state.now);
+        let old_peer = self.old_peers.as_ref().and_then(|it| it.first_refused());
         let wait = if self.has_forked {
             let text = "an operator: this node has led on an old copy of its data, from the time when it \
                         was the only voter; its writes since its start are not in the cluster; empty its \
                         directory, and start it with a list of all members";
             Some(Wait { kind: WaitKind::Forked, text: text.to_owned() })
+        } else if let Some(peer) = old_peer.filter(|_| state.node.leader().is_none()) {
+            let text = format!("an operator: node {peer} {TOO_OLD}");
+            Some(Wait { kind: WaitKind::Verification, text })
         } else if !nodes.is_empty() {
             let text = format!(
                 "other nodes to verify its start: {nodes:?}; start them, or start this node without \

@@ -230,7 +230,6 @@ fn chunks_that_only_wait_are_not_sent_again() {
     }
 }
 
-/// A receiver of an earlier release holds only eight chunks.
 #[test]
 fn few_chunks_are_in_flight_after_a_loss() {
     let mut window = Window::new(IMAGE_BYTES, 100, Duration::from_millis(500), Duration::ZERO);

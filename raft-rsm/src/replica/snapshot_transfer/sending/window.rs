@@ -28,9 +28,8 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// is long because there is no progress while a receiver makes a large image durable.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The maximum number of chunks in flight after a chunk was lost. The loss may mean that the receiver runs
-/// release 0.1.1 or earlier. While its disk is busy, such a receiver drops the chunks beyond this number.
-/// Releases 0.1.2 and 0.1.3 drop those beyond 32.
+/// The maximum number of chunks in flight after a chunk was lost. The loss may mean that a queue on the way
+/// is full, and a large window would overflow it again.
 const CHUNKS_AFTER_LOSS: usize = 8;
 
 /// After a loss, the limit on chunks in flight grows by one each time this many chunks are confirmed.

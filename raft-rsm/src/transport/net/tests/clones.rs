@@ -1,14 +1,14 @@
 //! Two processes have the same node id and the same incarnation, because one of them runs on a copy
 //! of the other's data directory.
 
-use super::super::runs::RunId;
+use super::super::runs::{NO_RUN_ID, RunId};
 use super::*;
 
 on_all_backends! {
     clone_that_dials_is_refused
     clone_at_listed_address_gets_no_packets
     run_id_that_arrives_late_is_no_clone
-    clone_with_program_without_run_ids_is_refused
+    peer_without_run_id_is_refused
 }
 
 fn clone_that_dials_is_refused(backend: &Backend) {
@@ -54,12 +54,10 @@ fn run_id_that_arrives_late_is_no_clone(backend: &Backend) {
     assert_eq!(second.read_answer().verdict, Ok(()));
 }
 
-fn clone_with_program_without_run_ids_is_refused(backend: &Backend) {
-    let connect_timeout = Duration::from_millis(1);
-    let node = Node::start(backend, ONE, TcpLimits { connect_timeout, ..limits() });
-    let original = Raw::accepted_as(&node, PEER, RunId(1));
-    assert_eq!(refused(&node, PEER), Refusal::DuplicateNode);
-    // The node returns to the earlier program.
-    drop(original);
-    wait_until(|| Raw::new(&node).shake_hands(PEER).verdict.is_ok());
+fn peer_without_run_id_is_refused(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let mut raw = Raw::new(&node);
+    raw.greet(&PEER, None);
+    raw.write_frame(FrameKind::KeepAlive, &[]);
+    assert_eq!(raw.read_answer().verdict.unwrap_err().reason, NO_RUN_ID);
 }

@@ -321,7 +321,8 @@ impl Raw {
     }
 
     pub(super) fn shake_hands(&mut self, hello: Hello) -> HelloAnswer {
-        self.greet(&hello, None);
+        let is_peer = hello.dialler != Dialler::Client;
+        self.greet(&hello, is_peer.then_some(RunId(1)));
         self.read_answer()
     }
 
@@ -454,6 +455,7 @@ impl HungPeer {
                 };
                 let mut body = BytesMut::new();
                 answer.encode(&mut body);
+                RunId(1).add_text(&mut body);
                 let len = u32::try_from(body.len()).unwrap();
                 let header = header(FrameKind::HelloAnswer, 0, len, &[&body]);
                 let _ = stream.write_all(&[&header[..], &body].concat());

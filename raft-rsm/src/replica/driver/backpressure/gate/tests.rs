@@ -17,12 +17,18 @@ fn begin_transfer(_: &mut Duties, state: &mut State) {
     state.node.transfer_leadership(Some(NodeId(2))).unwrap();
 }
 
+fn load_state(_: &mut Duties, state: &mut State) {
+    state.up_to_date_in = None;
+    state.in_force.library = 0;
+}
+
 #[test]
 fn each_hold_has_its_cause_and_ends_at_a_follower() {
-    let causes: [(Cause, Hold); 3] = [
+    let causes: [(Cause, Hold); 4] = [
         (|_, state| state.is_founded = false, Hold::Founding),
         (Duties::begin_trial, Hold::TryingMigration),
-        (|_, state| state.up_to_date_in = None, Hold::LoadingState),
+        (load_state, Hold::LoadingState),
+        (|_, state| state.in_force.library = 2, Hold::FirstVersions),
     ];
     for (cause, hold) in causes {
         let (duties, mut state) = leader_after(cause);
@@ -36,7 +42,7 @@ fn each_hold_has_its_cause_and_ends_at_a_follower() {
 fn each_refusal_has_its_error_and_adds_no_entry() {
     let options = leader().options;
     let fill_disk: Cause = |duties, state| duties.free_space_measured(Some(0), state);
-    let refusals: [(Cause, Draft, &str); 9] = [
+    let refusals: [(Cause, Draft, &str); 8] = [
         (Duties::begin_shutdown, command(1), "Stopped"),
         (
             |_, state| state.usage.sessions = u64::MAX,
@@ -45,7 +51,6 @@ fn each_refusal_has_its_error_and_adds_no_entry() {
         ),
         (|_, _| {}, command(1).since(2), "Busy"),
         (Duties::settle_versions, command(1).since(2), "NotAdmitted"),
-        (|_, state| state.up_to_date_in = None, command(1).with_fingerprint(Some(7)), "Busy"),
         (fill_disk, command(1), "DiskFull"),
         (fill_disk, command(options.core.limits.command_bytes_max), "TooLarge"),
         (begin_transfer, command(1), "NotLeader { leader: Some"),
@@ -59,18 +64,6 @@ fn each_refusal_has_its_error_and_adds_no_entry() {
         assert!(error.starts_with(expected), "{error} instead of {expected}");
         assert_eq!(state.node.last(), last);
     }
-}
-
-#[test]
-fn first_commands_of_a_database_wait_once_for_a_version() {
-    let mut state = leader();
-    let mut gate = Gate::new(true, &state);
-    let until = state.after(FIRST_VERSION_WAIT_MAX);
-    gate.command_arrived(&state);
-    assert_eq!(gate.awaits_first_version_until(&state), Some(until));
-    state.now = until;
-    gate.command_arrived(&state);
-    assert_eq!(gate.awaits_first_version_until(&state), None);
 }
 
 #[test]

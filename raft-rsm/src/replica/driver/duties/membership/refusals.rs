@@ -3,7 +3,7 @@
 //! A node that has lost its disk asks for its place until it gets it, and only one change can run at a time.
 //! Suppose that the node's program is too old. Each request would then begin a change that fails. So after a
 //! failure, the leader repeats its answer for a while, and a later attempt gives way to any other change. The
-//! leader does this, and not the node, because such a node often runs an earlier release.
+//! leader does this, and not the node, because such a node may stop and restart meanwhile.
 
 use std::time::Duration;
 

@@ -70,7 +70,7 @@ impl Database {
     /// `version` is the version of the program's state machine. `is_new` tells whether the node has
     /// started without any entry.
     pub(super) fn new(options: &Options, version: u32, is_new: bool) -> Database {
-        // A new cluster has the machine version `UNKNOWN` until all members have started. For a new node,
+        // A new cluster has the machine version `UNKNOWN` until all members have offered one. For a new node,
         // `UNKNOWN` is left out of `rollback_versions`, because there is no older program to return to.
         // Otherwise one member that never starts would force this node to write whole snapshots for ever.
         let has_no_old_program = is_new && options.version_max >= version;

@@ -15,6 +15,7 @@ impl Offers {
         self.0.insert(member, (offer, true));
     }
 
+    #[cfg(feature = "hosts")]
     pub(super) fn remove(&mut self, member: NodeId) {
         self.0.remove(member);
     }
@@ -54,8 +55,7 @@ impl Offers {
 pub(super) fn lower(one: SupportedVersions, other: SupportedVersions) -> SupportedVersions {
     SupportedVersions {
         machine: one.machine.min(other.machine),
-        library: one.offered_library().min(other.offered_library()),
-        holds_library_back: false,
+        library: one.library.min(other.library),
         migrations: None,
     }
 }
