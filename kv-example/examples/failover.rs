@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_example::clerk::{Clerk, PutError};
-use kv_example::connect::{connect, within};
+use kv_example::connect::{connect, with_deadline};
 use kv_example::demo::Processes;
 use kv_example::store::{Store, Version};
 use raft_rsm::raft_core::{NodeId, Role};
@@ -56,7 +56,7 @@ async fn measure(arguments: &[OsString]) -> Outcome<()> {
         _ => return Err("usage: failover [ROUNDS]".into()),
     };
     let mut nodes = Processes::start("node")?;
-    let client = connect(&nodes.cluster, within(TIME_LIMIT))?;
+    let client = connect(&nodes.cluster, with_deadline(TIME_LIMIT))?;
     let acknowledged = Acknowledged::default();
     tokio::spawn(write(client.clone(), acknowledged.clone()));
 

@@ -12,61 +12,61 @@ use bytes::Bytes;
 use futures::future::join_all;
 use hdrhistogram::Histogram;
 use raft_rsm::Cluster;
+use raft_service::Failure;
 
 use self::history::{Call, History, Outcome, WriteFailed};
 use crate::clerk::{Clerk, DeleteError, PutError};
-use crate::connect::{connect, within};
-use crate::failure::Failure;
+use crate::connect::{connect, with_deadline};
 use crate::store::Version;
 
 /// The settings of a load run.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub(crate) struct Options {
     /// The members of the cluster and their addresses.
-    pub cluster: Cluster,
+    pub(crate) cluster: Cluster,
     /// The number of clients. Each client has one request in flight.
-    pub clients: u32,
+    pub(crate) clients: u32,
     /// The length of each value in bytes. A value starts with a name that is unique in this run. If
     /// the name does not fit into this length, the value is just the name.
-    pub value_bytes: usize,
+    pub(crate) value_bytes: usize,
     /// The share of requests that are reads, in percent.
-    pub reads_percent: u8,
+    pub(crate) reads_percent: u8,
     /// The number of keys that the clients read and write.
-    pub keys: u32,
+    pub(crate) keys: u32,
     /// How long the clients start new requests. The run then waits for the requests in flight.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
     /// The time limit of one request, including all retries.
-    pub deadline: Duration,
+    pub(crate) deadline: Duration,
     /// Whether each client writes in a session. The nodes then recognize a resent write. A write's outcome is
     /// therefore unknown only if the deadline passes or the session expires.
-    pub sessions: bool,
+    pub(crate) sessions: bool,
     /// Whether the keys stay in the store after the run.
-    pub keep: bool,
+    pub(crate) keep: bool,
     /// The seed of all random choices. It is part of the key names, so runs with different seeds
     /// use different keys.
-    pub seed: u64,
+    pub(crate) seed: u64,
 }
 
 /// The results of a load run.
 #[derive(Debug)]
-pub struct Report {
+pub(crate) struct Report {
     /// The duration of the run.
-    pub elapsed: Duration,
+    pub(crate) elapsed: Duration,
     /// The latencies of successful reads.
-    pub reads: Latencies,
+    pub(crate) reads: Latencies,
     /// The latencies of successful writes.
-    pub writes: Latencies,
+    pub(crate) writes: Latencies,
     /// The number of failed requests for each [`Outcome::kind`].
-    pub errors: BTreeMap<&'static str, u64>,
+    pub(crate) errors: BTreeMap<&'static str, u64>,
     /// The message of one of the errors, as an example.
-    pub example: Option<String>,
+    pub(crate) example: Option<String>,
     /// The prefix of all keys of this run.
-    pub prefix: String,
+    pub(crate) prefix: String,
 }
 
 /// A histogram of request latencies.
 #[derive(Debug)]
-pub struct Latencies(Histogram<u64>);
+pub(crate) struct Latencies(Histogram<u64>);
 
 /// The longest latency that can be recorded. No request takes longer, because the command line accepts no
 /// longer deadline.
@@ -91,14 +91,14 @@ impl Latencies {
 
     /// Returns the number of recorded requests.
     #[must_use]
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.0.len()
     }
 
     /// Returns the latency that `percent` of the requests did not exceed, accurate to 1 %. Returns
     /// zero if there are no requests.
     #[must_use]
-    pub fn percentile(&self, percent: f64) -> Duration {
+    pub(crate) fn percentile(&self, percent: f64) -> Duration {
         Duration::from_micros(self.0.value_at_percentile(percent))
     }
 }
@@ -109,7 +109,7 @@ impl Latencies {
 /// # Errors
 /// Returns an error if the history cannot be written. The clients then finish their requests in
 /// flight and start no others.
-pub async fn run(
+pub(crate) async fn run(
     options: &Options,
     history: Option<History>,
     progress: &(dyn Fn() + Sync),
@@ -128,7 +128,7 @@ pub async fn run(
     };
     let clients = (0..options.clients)
         .map(|number| {
-            let client = connect(&options.cluster, within(options.deadline))?;
+            let client = connect(&options.cluster, with_deadline(options.deadline))?;
             let clerk = match options.sessions {
                 true => Clerk::in_session(client),
                 false => Clerk::new(client),
@@ -151,7 +151,7 @@ pub async fn run(
 }
 
 async fn delete_all(options: &Options, prefix: &str) -> Result<(), Failure> {
-    let clerk = Clerk::new(connect(&options.cluster, within(options.deadline))?);
+    let clerk = Clerk::new(connect(&options.cluster, with_deadline(options.deadline))?);
     let keys: Vec<String> = (0..options.keys).map(|key| format!("{prefix}{key}")).collect();
     for keys in keys.chunks(DELETIONS) {
         // Ignore failed deletions: some keys were never written, and a leftover key is no reason to fail the
@@ -316,13 +316,13 @@ impl Report {
 
     /// Returns the number of successful requests.
     #[must_use]
-    pub fn operations(&self) -> u64 {
+    pub(crate) fn operations(&self) -> u64 {
         self.reads.count() + self.writes.count()
     }
 
     /// Converts a number of requests of this run to requests per second.
     #[must_use]
-    pub fn per_second(&self, count: u64) -> f64 {
+    pub(crate) fn per_second(&self, count: u64) -> f64 {
         let micros = micros(self.elapsed).max(1);
         count as f64 * 1e6 / micros as f64
     }

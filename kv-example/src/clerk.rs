@@ -93,7 +93,7 @@ impl Clerk {
     ) -> Result<Option<Versioned>, ClientError> {
         match self.client.query_with(&Query::Get { key: key.to_owned() }, consistency).await? {
             Answer::Value(value) => Ok(value),
-            Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {
+            Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
                 Err(wrong_kind())
             }
         }
@@ -129,7 +129,7 @@ impl Clerk {
         let after = after.map(str::to_owned);
         match self.client.query_with(&Query::Scan { prefix, after, limit }, consistency).await? {
             Answer::Page(page) => Ok(page),
-            Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {
+            Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
                 Err(wrong_kind())
             }
         }
@@ -255,7 +255,7 @@ impl Clerk {
     pub async fn lease(&self, lease: LeaseId) -> Result<Option<LeaseInfo>, ClientError> {
         match self.client.query(&Query::Lease { lease }).await? {
             Answer::Lease(lease) => Ok(lease),
-            Answer::Value(_) | Answer::Page(_) | Answer::Changes(_) | Answer::About(_) => {
+            Answer::Value(_) | Answer::Page(_) | Answer::Changes(_) | Answer::NodeInfo(_) => {
                 Err(wrong_kind())
             }
         }

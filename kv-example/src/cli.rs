@@ -10,18 +10,16 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use raft_service::units::{duration, size};
-use raft_service::{ClientArgs, OperatorCommand};
+use raft_service::stdio::finish;
+use raft_service::units::{seconds, size};
+use raft_service::{ClientArgs, Failure, OperatorCommand, tls};
 
 use crate::connect::Consistency;
-use crate::failure::Failure;
 use crate::limits::Limits;
-use crate::stdio::finish;
 use crate::store::Store;
-use crate::{demo, node, tls};
+use crate::{demo, node};
 
 const ABOUT: &str = "A replicated, versioned key/value store: server, client and demonstration";
 
@@ -267,7 +265,6 @@ pub async fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 }
 
 /// Runs `main` on a new tokio runtime, and returns its exit code.
-#[doc(hidden)]
 pub fn block_on(main: impl Future<Output = ExitCode>) -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
@@ -284,7 +281,7 @@ pub fn block_on(main: impl Future<Output = ExitCode>) -> ExitCode {
 async fn act(action: Action) -> Result<(), Failure> {
     match action {
         Action::Demo(DemoArgs { data, window, json }) => {
-            demo::run_as(demo::Options { data, window }, json).await
+            demo::run(demo::Options { data, window }, json).await
         }
         Action::Node(args) => serve(*args).await,
         Action::Put(args) => clients::put(args).await,
@@ -307,17 +304,8 @@ async fn serve(args: NodeArgs) -> Result<(), Failure> {
     let NodeArgs { node, key_bytes_max, value_bytes_max, history_bytes, quota_bytes } = args;
     let limits = Limits { key_bytes_max, value_bytes_max, history_bytes_max: history_bytes };
     limits.check_possible().map_err(Failure::environment)?;
-    let settings = node.settings(|options| node::tune::<Store>(options, limits))?;
+    let settings = node.settings(|options| node::tune(options, limits))?;
     node::serve(settings, limits, quota_bytes).await
-}
-
-/// Parses a time limit. A number without a unit means seconds.
-fn seconds(text: &str) -> Result<Duration, String> {
-    let is_possible = |time: &Duration| !time.is_zero() && *time <= Duration::from_secs(24 * 3600);
-    duration(text).ok().filter(is_possible).ok_or_else(|| {
-        "expected a number of seconds or a time such as 500ms or 2m, above 0 and up to 24h"
-            .to_owned()
-    })
 }
 
 /// Parses a size in bytes that must fit into a `usize`, such as the maximum length of a key.

@@ -7,12 +7,10 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use indicatif::{ProgressBar, ProgressStyle};
-use raft_service::stdio;
-pub(crate) use raft_service::stdio::print_line;
-pub use raft_service::stdio::{size, table};
+pub(crate) use raft_service::stdio::{print_line, size, table};
+use raft_service::{Failure, stdio};
 use serde_json::{Map, Value, json};
 
-use crate::failure::Failure;
 use crate::store::Versioned;
 
 /// Prints bytes on stdout.
@@ -33,7 +31,7 @@ pub(crate) fn stdout_outcome(error: io::Error) -> Result<(), Failure> {
 /// Returns a value as one line. Unprintable characters are escaped, as in `\n` or `\xff`, and
 /// backslashes are doubled.
 #[must_use]
-pub fn escaped(bytes: &[u8]) -> String {
+pub(crate) fn escaped(bytes: &[u8]) -> String {
     let mut line = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -56,7 +54,7 @@ pub fn escaped(bytes: &[u8]) -> String {
 /// Returns a key and its value as a JSON object, for the command line and for HTTP. `value_base64`
 /// always holds the value. `value` holds it as text if it is printable.
 #[must_use]
-pub fn entry_json(key: &str, versioned: &Versioned) -> Value {
+pub(crate) fn entry_json(key: &str, versioned: &Versioned) -> Value {
     let Versioned { version, value, created, modified, lease } = versioned;
     let mut entry = Map::new();
     entry.insert("key".to_owned(), json!(key));
@@ -84,7 +82,7 @@ fn printable(value: &[u8]) -> Option<&str> {
 
 /// Puts a key in quotes, for use in an error message. A long key is truncated.
 #[must_use]
-pub fn quoted(key: &str) -> String {
+pub(crate) fn quoted(key: &str) -> String {
     const CHARS_MAX: usize = 60;
     match key.char_indices().nth(CHARS_MAX) {
         Some((cut, _)) => format!("{}...", stdio::quoted(&key[..cut])),

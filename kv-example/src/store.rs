@@ -68,7 +68,7 @@ pub struct Store {
     /// The limits of this node. They are not part of the replicated state.
     limits: Limits,
     /// Information about this node. It is not part of the replicated state.
-    about: About,
+    info: NodeInfo,
     /// A copy of `state.repeats`, which the HTTP server of this node reads.
     repeats: Arc<RwLock<Repeats>>,
     /// The sum of [`entry_bytes`] over `state.map`. A restore computes it again, so no snapshot holds it.
@@ -110,14 +110,18 @@ impl Store {
         Store { limits, ..Store::default() }
     }
 
-    /// Sets the information about the node that [`Query::About`] returns.
+    /// Sets the information about the node that [`Query::NodeInfo`] returns.
     #[must_use]
-    pub fn on_node(self, about: About) -> Store {
-        Store { about, ..self }
+    pub(crate) fn on_node(self, info: NodeInfo) -> Store {
+        Store { info, ..self }
     }
 
     pub(crate) fn with_quota(self, quota: Arc<Quota>) -> Store {
         Store { quota, ..self }
+    }
+
+    pub(crate) fn limits(&self) -> Limits {
+        self.limits
     }
 
     /// Returns a shared handle to the record of reused versions. The store keeps the record up to
@@ -126,26 +130,14 @@ impl Store {
         Arc::clone(&self.repeats)
     }
 
-    /// Returns the number of keys.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.state.map.len()
-    }
-
-    /// Returns whether the store has no keys.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.state.map.is_empty()
-    }
-
     /// Returns the value of a key, if the key exists.
     #[must_use]
-    pub fn get(&self, key: &str) -> Option<&Versioned> {
+    pub(crate) fn get(&self, key: &str) -> Option<&Versioned> {
         self.state.map.get(key).map(|versioned| &**versioned)
     }
 
     /// Returns all keys with their values, in byte order of the keys.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Versioned)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Versioned)> {
         self.state.map.iter().map(|(key, versioned)| (&**key, &**versioned))
     }
 
@@ -363,9 +355,6 @@ impl Store {
 
     /// Handles a recovery at revision `at`: discards the history up to that revision, so that every watch
     /// from before the recovery fails.
-    ///
-    /// Older releases skip this step. This causes no divergence between old and new nodes, because no
-    /// response to a command depends on the history.
     fn forget_changes_until(&mut self, at: Revision) {
         self.history = History::since(at);
         if let Some(hidden) = &mut self.state.hidden {
@@ -403,11 +392,11 @@ impl Store {
         page
     }
 
-    fn about(&self, time: Duration) -> About {
+    fn node_info(&self, time: Duration) -> NodeInfo {
         let State { map, leases, .. } = &self.state;
         let begins_at = self.history.begins_at();
         let (history_from, history_to) = self.history.span();
-        let holds = Holds {
+        let usage = Usage {
             keys: map.len() as u64,
             leases: leases.len() as u64,
             history_bytes: self.history.bytes() as u64,
@@ -415,7 +404,7 @@ impl Store {
             history_to,
             history_age: begins_at.map(|begins_at| time.saturating_sub(begins_at)),
         };
-        About { holds, ..self.about.clone() }
+        NodeInfo { usage, ..self.info.clone() }
     }
 
     fn lease(&self, lease: LeaseId, time: Duration) -> Option<LeaseInfo> {
@@ -471,9 +460,8 @@ impl StateMachine for Store {
 
     fn advance(&mut self, context: &Context) {
         let at = Revision(context.index.0);
-        // Detect a recovery by a jump of at least `RECOVERY_SKIPS` revisions. The node cannot rely on its
-        // snapshot to show a recovery: snapshots from older releases, or from version 1 of the state machine,
-        // do not record one.
+        // Detect a recovery by a jump of at least `RECOVERY_SKIPS` revisions. Stored data needs this rule:
+        // a snapshot of format 2, which version 1 of the state machine writes, records no recovery.
         if at.0.saturating_sub(self.history.span().1.0) >= RECOVERY_SKIPS {
             self.forget_changes_until(Revision(at.0 - 1));
         }
@@ -514,7 +502,7 @@ impl StateMachine for Store {
             }
             Query::Changes { prefix, from } => Answer::Changes(self.history.changes(&prefix, from)),
             Query::Lease { lease } => Answer::Lease(self.lease(lease, time)),
-            Query::About => Answer::About(self.about(time)),
+            Query::NodeInfo => Answer::NodeInfo(self.node_info(time)),
         }
     }
 
@@ -524,7 +512,7 @@ impl StateMachine for Store {
                 let bytes_max = self.limits.history_bytes_max;
                 self.history.is_ready(prefix, *from, Revision(since.0), bytes_max)
             }
-            Query::Get { .. } | Query::Scan { .. } | Query::Lease { .. } | Query::About => true,
+            Query::Get { .. } | Query::Scan { .. } | Query::Lease { .. } | Query::NodeInfo => true,
         }
     }
 

@@ -79,8 +79,7 @@ pub fn store() -> Store {
 ///   once.
 /// - In sessions: the nodes recognize duplicates, so all writes are resent.
 /// - With idempotency keys: the nodes carry out commands with the same idempotency key only once.
-#[doc(alias = "Clients")]
-pub struct Clerks<M = Store> {
+pub struct Clients<M = Store> {
     /// The number of keys of each kind, at most 10. There are three kinds: keys that are never
     /// deleted, keys that are created and deleted, and keys that transactions use.
     pub keys: usize,
@@ -92,10 +91,10 @@ pub struct Clerks<M = Store> {
     machine: PhantomData<fn() -> M>,
 }
 
-impl<M> Default for Clerks<M> {
+impl<M> Default for Clients<M> {
     /// Returns clients with four keys of each kind. The random part of a value has up to 100 bytes.
-    fn default() -> Clerks<M> {
-        Clerks {
+    fn default() -> Clients<M> {
+        Clients {
             keys: 4,
             value_bytes_max: 100,
             members: Mutex::default(),
@@ -174,7 +173,7 @@ impl<M> StoreMachine for M where
 }
 
 #[async_trait]
-impl<M: StoreMachine> Workload for Clerks<M> {
+impl<M: StoreMachine> Workload for Clients<M> {
     type Machine = M;
     type Model = StoreModel;
 
@@ -182,7 +181,7 @@ impl<M: StoreMachine> Workload for Clerks<M> {
         StoreModel::default()
     }
 
-    async fn operation(&self, session: &mut Session<Clerks<M>>) {
+    async fn operation(&self, session: &mut Session<Clients<M>>) {
         let found = self.members().remove(&session.number());
         let mut member = match found {
             Some(member) => member,
@@ -227,7 +226,7 @@ impl<M: StoreMachine> Workload for Clerks<M> {
     }
 }
 
-impl<M> Clerks<M> {
+impl<M> Clients<M> {
     fn kept(&self) -> MutexGuard<'_, Observations> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -596,9 +595,9 @@ async fn once(client: &Client<Store>, command: &Command) -> Ended<Reply> {
     }
 }
 
-impl<M> std::fmt::Debug for Clerks<M> {
+impl<M> std::fmt::Debug for Clients<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Clerks").field("keys", &self.keys).finish_non_exhaustive()
+        f.debug_struct("Clients").field("keys", &self.keys).finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Stores a text with one key per line, and restores it byte for byte.
 //!
 //! Line 1 has the key `0000000001`, and so on. Each key's value is the line without the line feed, but with
-//! the carriage return if there is one. The key `import` holds the [`Manifest`]: the number of lines, and
+//! the carriage return if there is one. The key `import` holds the manifest: the number of lines, and
 //! whether the last one ends with a line feed. An import marks the manifest as incomplete before it writes
 //! the first line, and marks it as complete at the very end. So an export never returns a partly imported
 //! text, or leftover lines of an earlier, longer text.
@@ -11,13 +11,14 @@ mod import;
 mod lines;
 
 pub(crate) use export::export_entries;
-pub use export::{ExportError, export, export_replica};
+pub(crate) use export::{ExportError, export};
 pub use import::{Import, ImportError, Imported};
-pub use lines::{LINE_BYTES_MAX, Lines, LinesError, Survey, survey};
+pub(crate) use lines::Lines;
+pub use lines::{LINE_BYTES_MAX, LinesError, Statistics, statistics};
 use serde::{Deserialize, Serialize};
 
 /// The key of the [`Manifest`].
-pub const MANIFEST_KEY: &str = "import";
+pub(crate) const MANIFEST_KEY: &str = "import";
 
 /// The number of digits in the key of a line. Ten digits suffice for any text, and the fixed width makes
 /// the keys sort like the line numbers.
@@ -25,15 +26,15 @@ const KEY_DIGITS: usize = 10;
 
 /// Information about the stored text: the value of the key [`MANIFEST_KEY`], as JSON.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     /// The number of lines.
-    pub lines: u64,
+    pub(crate) lines: u64,
     /// Whether the last line ends with a line feed.
-    pub final_line_feed: bool,
+    pub(crate) final_line_feed: bool,
     /// Whether all lines are written.
-    pub complete: bool,
+    pub(crate) complete: bool,
     /// The highest line number that the store may contain, from this import or an earlier one.
-    pub lines_max: u64,
+    pub(crate) lines_max: u64,
 }
 
 impl Manifest {
@@ -55,7 +56,7 @@ impl Manifest {
 
 /// Returns the key of a line. The first line has the number 1.
 #[must_use]
-pub fn line_key(number: u64) -> String {
+pub(crate) fn line_key(number: u64) -> String {
     format!("{number:0KEY_DIGITS$}")
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_example::clerk::Clerk;
-use kv_example::connect::{connect_to, within};
+use kv_example::connect::{connect_to, with_deadline};
 use raft_rsm::Addresses;
 use raft_rsm::runtime::TokioRuntime;
 use raft_service::Failure;
@@ -30,7 +30,7 @@ use crate::run::{self, Outcome};
 const ABOUT: &str = "Distributed locks on the replicated store of kv-example, with fencing tokens";
 
 /// The default of `--timeout`, unless `--wait` is longer.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time for sending the request that closes the session. A session that is not closed expires.
 const CLOSE_WITHIN: Duration = Duration::from_millis(200);
@@ -166,7 +166,7 @@ async fn run_command(args: RunArgs) -> ExitCode {
     let options = run::Options { name: lock.name.clone(), ttl, wait, grace, command };
     let Outcome { code, token, is_lost } = match lock.connect() {
         Ok(locks) => {
-            let outcome = run::outcome(&locks, &options, lock.timeout()).await;
+            let outcome = run::run(&locks, &options, lock.timeout()).await;
             let _ = tokio::time::timeout(CLOSE_WITHIN, locks.clerk().close()).await;
             outcome
         }
@@ -220,7 +220,7 @@ async fn hold_lock(args: HoldArgs) -> Result<(), Failure> {
 /// Connects to the locks of a cluster. `timeout` limits each request.
 pub(crate) fn locks(cluster: Addresses, timeout: Duration) -> Result<FencedLock, Failure> {
     let runtime = TokioRuntime::current().map_err(Failure::environment)?;
-    let client = connect_to(cluster, within(timeout))?;
+    let client = connect_to(cluster, with_deadline(timeout))?;
     Ok(FencedLock::new(Clerk::in_session(client), Arc::new(runtime)))
 }
 
@@ -261,17 +261,6 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn duration_accepts_units_and_refuses_other_text() {
-        assert_eq!(duration("10s"), Ok(Duration::from_secs(10)));
-        assert_eq!(duration("1.5"), Ok(Duration::from_millis(1500)));
-        assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
-        for wrong in ["", "s", "-1s", "10 s", "10d", "NaN", "inf", "1e300h", "é"] {
-            assert!(duration(wrong).is_err(), "{wrong}");
-        }
     }
 
     #[test]

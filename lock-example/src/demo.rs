@@ -34,7 +34,7 @@ const POLL: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 /// A lock did not behave as documented, or the demonstration could not run to its end.
-pub async fn run(json: bool) -> Result<(), Failure> {
+pub(crate) async fn run(json: bool) -> Result<(), Failure> {
     let dir = tempfile::Builder::new().prefix("lock-example-").tempdir().map_err(|error| {
         Failure::environment(format!("cannot create a temporary directory: {error}"))
     })?;
@@ -98,7 +98,7 @@ impl Stage {
             let locks = self.locks.clone();
             let file = self.file.clone();
             let worker = tokio::spawn(work(locks, file, number, begins.clone()));
-            self.until_in_line("busy", number).await?;
+            self.until_queued("busy", number).await?;
             workers.push(worker);
         }
         let names: Vec<_> = (1..=WORKERS).map(|number| number.to_string()).collect();
@@ -185,9 +185,9 @@ impl Stage {
         }
     }
 
-    async fn until_in_line(&self, name: &str, count: usize) -> Result<(), Failure> {
+    async fn until_queued(&self, name: &str, count: usize) -> Result<(), Failure> {
         let deadline = Instant::now() + TIME_LIMIT;
-        while self.locks.in_line(name).await.map_err(Failure::environment)? < count {
+        while self.locks.queue_len(name).await.map_err(Failure::environment)? < count {
             if Instant::now() >= deadline {
                 return Err(Failure::environment(format!(
                     "fewer than {count} workers are in the queue"

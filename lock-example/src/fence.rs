@@ -84,7 +84,7 @@ impl Fence {
 /// The token in the last line is the greatest one that was admitted. Several processes can append
 /// to one file.
 #[derive(Clone, Debug)]
-pub struct FencedFile {
+pub(crate) struct FencedFile {
     path: PathBuf,
 }
 
@@ -94,7 +94,7 @@ pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;
 /// Why appending a line failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum AppendError {
+pub(crate) enum AppendError {
     /// A greater token was admitted before. The line was not appended.
     #[error(transparent)]
     Stale(#[from] StaleToken),
@@ -124,7 +124,7 @@ pub enum AppendError {
 impl FencedFile {
     /// Returns the fenced file at `path`, which does not have to exist yet.
     #[must_use]
-    pub fn new(path: &Path) -> FencedFile {
+    pub(crate) fn new(path: &Path) -> FencedFile {
         FencedFile { path: path.to_owned() }
     }
 
@@ -133,7 +133,7 @@ impl FencedFile {
     ///
     /// # Errors
     /// [`AppendError`]. Each variant says whether the line may have been appended.
-    pub fn append(&self, token: Token, text: &str) -> Result<(), AppendError> {
+    pub(crate) fn append(&self, token: Token, text: &str) -> Result<(), AppendError> {
         self.append_with(token, text, sync_directory_of)
     }
 

@@ -176,8 +176,7 @@ impl FencedLock {
     ///
     /// # Errors
     /// The store did not answer in time.
-    #[doc(alias = "queue_len")]
-    pub async fn in_line(&self, name: &str) -> Result<usize, ClientError> {
+    pub async fn queue_len(&self, name: &str) -> Result<usize, ClientError> {
         Queue::new(self.clerk.clone(), name).len().await
     }
 

@@ -20,7 +20,7 @@ use crate::time::ANSWER_WITHIN;
 ///
 /// # Errors
 /// The lock could not be acquired or released, or stdin could not be read.
-pub async fn run(
+pub(crate) async fn run(
     locks: &FencedLock,
     name: &str,
     ttl: Duration,

@@ -7,7 +7,6 @@ use std::ffi::OsString;
 use std::fmt;
 use std::future::Future;
 use std::pin::pin;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use raft_service::Failure;
@@ -15,56 +14,47 @@ use raft_service::stdio::tell;
 use tokio::time::Instant;
 
 use self::child::{Child, Signal, Signals};
-use crate::cli::TIMEOUT;
 use crate::fence::Token;
 use crate::fenced::{AcquireError, FencedLock, Guard};
 use crate::time::ANSWER_WITHIN;
 
 /// The environment variable that gives the command the lock's name.
-pub const NAME_VARIABLE: &str = "LOCK_NAME";
+pub(crate) const NAME_VARIABLE: &str = "LOCK_NAME";
 
 /// The environment variable that gives the command the fencing token.
-pub const TOKEN_VARIABLE: &str = "LOCK_TOKEN";
+pub(crate) const TOKEN_VARIABLE: &str = "LOCK_TOKEN";
 
 /// The exit code if the lock was lost before this process noticed the end of the command. If the
 /// command was still running, this process has stopped it.
-pub const LOST: u8 = 123;
+pub(crate) const LOST: u8 = 123;
 
 /// The exit code if other clients held the lock for the whole waiting time.
-pub const TIMED_OUT: u8 = 124;
+pub(crate) const TIMED_OUT: u8 = 124;
 
 /// The exit code if the lock cannot be acquired for another reason.
-pub const TROUBLE: u8 = 125;
+pub(crate) const TROUBLE: u8 = 125;
 
 /// The options of `lock-example run`.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub(crate) struct Options {
     /// The lock's name.
-    pub name: String,
+    pub(crate) name: String,
     /// The lease time of the lock.
-    pub ttl: Duration,
+    pub(crate) ttl: Duration,
     /// How long to wait for other holders. If this is zero, the client gets the lock only if no other
     /// client holds it or waits for it.
-    pub wait: Duration,
+    pub(crate) wait: Duration,
     /// How long the command is allowed to keep running after it was told to end. After this time, it is
     /// killed.
-    pub grace: Duration,
+    pub(crate) grace: Duration,
     /// The command and its arguments. This must not be empty.
-    pub command: Vec<OsString>,
-}
-
-/// Waits for the lock, runs the command, and returns the exit code that `lock-example run --help`
-/// describes.
-///
-/// Call this function only in a process that does nothing else. The function takes over the signal
-/// handling of the process, and collects the exit status of all its child processes.
-pub async fn run(locks: &FencedLock, options: Options) -> ExitCode {
-    ExitCode::from(outcome(locks, &options, TIMEOUT).await.code)
+    pub(crate) command: Vec<OsString>,
 }
 
 /// How [`run`] has ended.
 #[derive(Default)]
 pub(crate) struct Outcome {
+    /// The exit code that `lock-example run --help` describes.
     pub(crate) code: u8,
     /// `None` if the lock was not acquired.
     pub(crate) token: Option<Token>,
@@ -73,8 +63,11 @@ pub(crate) struct Outcome {
     pub(crate) is_lost: bool,
 }
 
-/// Does the work of [`run`]. `timeout` is the time limit of one request to the store.
-pub(crate) async fn outcome(locks: &FencedLock, options: &Options, timeout: Duration) -> Outcome {
+/// Waits for the lock, and runs the command. `timeout` is the time limit of one request to the store.
+///
+/// Call this function only in a process that does nothing else. The function takes over the signal
+/// handling of the process, and collects the exit status of all its child processes.
+pub(crate) async fn run(locks: &FencedLock, options: &Options, timeout: Duration) -> Outcome {
     // Install the signal handlers before acquiring the lock, so that a failed installation leaves no lock
     // to release.
     let mut signals = match Signals::new() {

@@ -27,11 +27,11 @@ use futures::future::try_join_all;
 use kv_example::clerk::Clerk as StoreClerk;
 use kv_example::demo::Processes;
 use kv_example::store::Version;
+use mapreduce_example::client::clerk;
 use mapreduce_example::coordinator::JobState;
-use mapreduce_example::ground::clerk;
 use mapreduce_example::job::Registry;
 use mapreduce_example::task::{Counts, Executor, JobSpec, Split, Stop, TaskError, Work};
-use mapreduce_example::worker::{Ground, HANG_MAX, Worker, WorkerOptions};
+use mapreduce_example::worker::{ExecutionMode, HANG_MAX, Worker, WorkerOptions};
 use raft_rsm::ConnectOptions;
 use raft_rsm::runtime::TokioRuntime;
 use tokio::runtime::Handle;
@@ -102,7 +102,7 @@ async fn puts(count: u32, clients: u32) -> Outcome<f64> {
     let store = || -> Outcome<StoreClerk> {
         Ok(StoreClerk::new(kv_example::connect::connect(
             &nodes.cluster,
-            kv_example::connect::within(TIME_LIMIT),
+            kv_example::connect::with_deadline(TIME_LIMIT),
         )?))
     };
     let value = Bytes::from_static(&[b'v'; 128]);
@@ -133,7 +133,7 @@ async fn hand_out(tasks: u32, workers: u32) -> Outcome<f64> {
     let mut working = Vec::new();
     for _ in 0..workers {
         let client = ConnectOptions::new(&nodes.cluster).tokio(Handle::current()).connect();
-        let options = WorkerOptions { slots: 1, ground: Ground::Tasks, hang_max: HANG_MAX };
+        let options = WorkerOptions { slots: 1, mode: ExecutionMode::Tasks, hang_max: HANG_MAX };
         let (worker, _) =
             Worker::new(Arc::clone(&runtime) as _, client, Arc::new(Nothing), options);
         working.push(tokio::spawn(worker.run()));

@@ -1,4 +1,4 @@
-//! Texts that the page, the metrics and `kv-example` share: the names of roles and refusals, and
+//! Texts that the page, the metrics and `raft-service` share: the names of roles and refusals, and
 //! warnings.
 
 use std::time::SystemTime;
@@ -68,4 +68,27 @@ pub fn catch_up_of<'s>(
 pub fn tls_warnings(status: &Status) -> Vec<String> {
     let all = of_tls(status.tls.as_ref(), SystemTime::now()).into_iter();
     all.map(|(_, problem, remedy)| format!("{problem}; {remedy}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn roles_lists_the_label_of_each_state() {
+        let mut status = crate::testing::status_of_leader();
+        let states = [
+            (Role::Follower, true),
+            (Role::PreCandidate, true),
+            (Role::Candidate, true),
+            (Role::Leader, true),
+            (Role::Leader, false),
+        ];
+        let labels = states.map(|(state, is_running)| {
+            status.role = state;
+            status.running = is_running;
+            role(&status)
+        });
+        assert_eq!(labels, ROLES);
+    }
 }

@@ -9,9 +9,9 @@ use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use kv_example::connect::free_ports;
 use raft_rsm::host::{GroupId, HostClient, HostOptions, HostStatus};
 use raft_rsm::{Begin, Client, Cluster, ClusterId, ConnectOptions, NodeId, ServeOptions};
+use raft_service::free_ports;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 

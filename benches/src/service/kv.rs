@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use kv_example::clerk::Clerk;
-use kv_example::connect::within;
+use kv_example::connect::with_deadline;
 use kv_example::store::{Answer, Command, Query, Response};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, Tls, TokioConnector};
@@ -83,7 +83,7 @@ pub(super) fn program(given: Option<&Path>) -> Result<PathBuf> {
 }
 
 pub(super) fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
-    let mut options = within(Duration::from_secs(10));
+    let mut options = with_deadline(Duration::from_secs(10));
     // A slow answer should count as latency, and not as a failure.
     options.call_timeout = options.deadline;
     let runtime = Arc::new(TokioRuntime::current()?);
@@ -145,7 +145,7 @@ impl Kv {
                 command.args(["--sync-delay", &delay.as_secs_f64().to_string()]);
             }
             let own = certs.map(|certs| certs.join(format!("node{}", id_of(node))));
-            command.env(kv_example::tls::VARIABLE, own.unwrap_or_default());
+            command.env(raft_service::tls::VARIABLE, own.unwrap_or_default());
         })?;
         let tls = certs.map(|certs| Tls::open(certs.join("write"))).transpose()?;
         let observer = clerk(&members, tls.clone())?;

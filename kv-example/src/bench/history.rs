@@ -7,15 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use raft_service::Failure;
 use serde::{Deserialize, Serialize};
-
-use crate::failure::Failure;
 
 /// The writer of a history file. A call's line is written before the client sends the request. The answer's
 /// line is written after the client has received the answer. So a successful operation took effect between
 /// these two lines.
 #[derive(Debug)]
-pub struct History {
+pub(crate) struct History {
     path: PathBuf,
     begin: Instant,
     file: Mutex<State>,
@@ -121,7 +120,7 @@ impl History {
     ///
     /// # Errors
     /// Returns an error if the file cannot be created.
-    pub fn create(path: &Path) -> Result<History, Failure> {
+    pub(crate) fn create(path: &Path) -> Result<History, Failure> {
         let file = File::create(path).map_err(|error| cannot_write(path, &error))?;
         let state = State { writer: BufWriter::new(file), failed: None };
         Ok(History { path: path.to_owned(), begin: Instant::now(), file: Mutex::new(state) })

@@ -199,7 +199,7 @@ impl Watch {
 fn changes(answer: Answer) -> Result<Changes, ClientError> {
     match answer {
         Answer::Changes(changes) => Ok(changes),
-        Answer::Value(_) | Answer::Page(_) | Answer::Lease(_) | Answer::About(_) => {
+        Answer::Value(_) | Answer::Page(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
             Err(wrong_kind())
         }
     }

@@ -7,13 +7,13 @@ use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::{Addresses, Runtime};
+use raft_service::Failure;
 use serde_json::{Value, json};
 
 use super::{memory_size, seconds};
 use crate::bench::history::History;
 use crate::bench::{self, Latencies, Report};
 use crate::connect::with_ids;
-use crate::failure::Failure;
 use crate::output::{self, print, print_line};
 
 #[derive(Debug, Args)]

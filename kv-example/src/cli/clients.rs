@@ -11,18 +11,17 @@ use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderWriter;
 use bytes::Bytes;
 use raft_rsm::{Client, ClientError};
-use raft_service::ClientArgs;
+use raft_service::stdio::tell;
+use raft_service::{ClientArgs, Failure};
 use ring::digest::{self, Digest};
 use serde_json::{Value, json};
 
 use super::{DeleteArgs, ExportArgs, GetArgs, ImportArgs, PutArgs, ScanArgs};
 use crate::clerk::{Clerk, DeleteError, PutError, TransactError};
-use crate::failure::Failure;
 use crate::limits::VALUE_BYTES_POSSIBLE;
 use crate::output::{self, print, print_line, progress_bar, stdout_outcome};
-use crate::stdio::tell;
 use crate::store::{self, Condition, LeaseId, Store, Transaction, Version, Versioned};
-use crate::text::{self, ExportError, Import, ImportError, Imported, Survey};
+use crate::text::{self, ExportError, Import, ImportError, Imported, Statistics};
 
 /// The number of keys in one page of a scan.
 const PAGE_KEYS: u32 = 1000;
@@ -244,12 +243,12 @@ pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
     let ImportArgs { cluster, file, window, json } = args;
     let clerk = clerk(&cluster)?;
     let in_file = |error: ImportError| import_failure(&file, error);
-    let (text, survey) = open_text(&file)?;
+    let (text, statistics) = open_text(&file)?;
 
-    let bar = progress_bar(survey.lines);
+    let bar = progress_bar(statistics.lines);
     let progress = |lines| bar.set_position(lines);
     let begin = Instant::now();
-    let import = Import { clerk: &clerk, survey, window, progress: &progress };
+    let import = Import { clerk: &clerk, statistics, window, progress: &progress };
     // Unlike `Import::run`, this can check the text first, because a file can be read again.
     let imported = async {
         let mut source = &text.get_ref().source;
@@ -261,39 +260,39 @@ pub(super) async fn import(args: ImportArgs) -> Result<(), Failure> {
     bar.finish_and_clear();
     let imported = imported.map_err(in_file)?;
     let Imported { written, present, deleted } = imported;
-    let object = json!({ "lines": survey.lines, "bytes": survey.bytes, "written": written, "present": present, "deleted": deleted });
-    print_result(json, &object, summary(&imported, &survey, begin.elapsed()))
+    let object = json!({ "lines": statistics.lines, "bytes": statistics.bytes, "written": written, "present": present, "deleted": deleted });
+    print_result(json, &object, summary(&imported, &statistics, begin.elapsed()))
 }
 
-/// Reads a text once to compute its `Survey`, and returns a reader for the import.
+/// Reads a text once to compute its `Statistics`, and returns a reader for the import.
 ///
 /// Only a regular file can be read twice. Any other input, such as a pipe, is therefore copied to a
-/// temporary file. The copy is made during the survey and not before it, so that copying stops as soon as
+/// temporary file. The copy is made during this pass and not before it, so that copying stops as soon as
 /// the text exceeds a limit.
-fn open_text(path: &Path) -> Result<(BufReader<Hashed<File>>, Survey), Failure> {
+fn open_text(path: &Path) -> Result<(BufReader<Hashed<File>>, Statistics), Failure> {
     let cannot =
         |error: io::Error| Failure::environment(format!("cannot read {}: {error}", path.display()));
-    let survey = |text: &mut dyn Read| {
+    let statistics = |text: &mut dyn Read| {
         let mut text = Hashed::new(text, None);
-        text::survey(&mut BufReader::new(&mut text))
-            .map(|survey| (survey, text.hash.finish()))
+        text::statistics(&mut BufReader::new(&mut text))
+            .map(|statistics| (statistics, text.hash.finish()))
             .map_err(|error| import_failure(path, error.into()))
     };
     let copy_and_survey = |source: &mut dyn Read| {
         let copy = tempfile::tempfile().map_err(|error| cannot(in_temporary_file(&error)))?;
-        survey(&mut Tee { source, copy: &copy }).map(|survey| (survey, copy))
+        statistics(&mut Tee { source, copy: &copy }).map(|statistics| (statistics, copy))
     };
-    let ((survey, hash), mut file) = if path.as_os_str() == "-" {
+    let ((statistics, hash), mut file) = if path.as_os_str() == "-" {
         copy_and_survey(&mut io::stdin())?
     } else {
         let mut file = File::open(path).map_err(cannot)?;
         match file.metadata().map_err(cannot)?.is_file() {
-            true => (survey(&mut file)?, file),
+            true => (statistics(&mut file)?, file),
             false => copy_and_survey(&mut file)?,
         }
     };
     file.rewind().map_err(cannot)?;
-    Ok((BufReader::new(Hashed::new(file, Some(hash))), survey))
+    Ok((BufReader::new(Hashed::new(file, Some(hash))), statistics))
 }
 
 /// A reader that hashes the bytes that it reads. If `expected` is set and the final hash differs, the read
@@ -343,12 +342,12 @@ fn in_temporary_file(error: &io::Error) -> io::Error {
     ))
 }
 
-fn summary(imported: &Imported, survey: &Survey, elapsed: Duration) -> String {
+fn summary(imported: &Imported, statistics: &Statistics, elapsed: Duration) -> String {
     let Imported { written, present, deleted } = imported;
     let mut text = format!(
         "{} lines ({}) in {:.1} s: {written} written",
-        survey.lines,
-        output::size(survey.bytes),
+        statistics.lines,
+        output::size(statistics.bytes),
         elapsed.as_secs_f64()
     );
     if *present > 0 {

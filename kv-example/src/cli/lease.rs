@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raft_service::ClientArgs;
+use raft_service::{ClientArgs, Failure};
 use serde_json::json;
 
 use super::clients::{clerk, clerk_in_session, close, print_result};
 use super::seconds;
 use crate::clerk::LeaseError;
-use crate::failure::Failure;
 use crate::output::print_line;
 use crate::store::{LeaseId, LeaseInfo};
 

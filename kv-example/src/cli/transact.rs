@@ -5,12 +5,11 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_service::ClientArgs;
+use raft_service::{ClientArgs, Failure};
 use serde_json::json;
 
 use super::clients::{clerk_in_session, client_failure_at, close, print_result};
 use crate::clerk::TransactError;
-use crate::failure::Failure;
 use crate::output::quoted;
 use crate::store::{Condition, LeaseId, Transaction, Version, Write};
 

@@ -4,14 +4,13 @@ use std::io::{self, Write};
 
 use clap::Args;
 use raft_rsm::ClientError;
-use raft_service::ClientArgs;
+use raft_service::stdio::tell;
+use raft_service::{ClientArgs, Failure};
 use serde_json::json;
 
 use super::clients::clerk;
 use crate::clerk::WatchError;
-use crate::failure::Failure;
 use crate::output::{self, stdout_outcome};
-use crate::stdio::tell;
 use crate::store::{Change, Event, Revision};
 
 #[derive(Debug, Args)]

@@ -5,13 +5,13 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 
 use raft_rsm::{Cluster, NodeId};
-
-use crate::connect::free_ports;
+use raft_service::free_ports;
 
 /// A cluster whose nodes are child processes. They run the current executable, so that no other executable
 /// has to be found. Dropping this value kills them, and deletes their data.
 #[derive(Debug)]
 pub struct Processes {
+    /// The nodes and their addresses.
     pub cluster: Cluster,
     subcommand: &'static str,
     nodes: BTreeMap<NodeId, Child>,

@@ -17,8 +17,7 @@ impl Node {
         let condition = condition(headers)?;
         Ok(condition.map(|condition| match condition {
             Condition::Absent => Version::ABSENT,
-            Condition::Version(version) if self.repeats.is_some() => version.unique(),
-            Condition::Version(version) => version,
+            Condition::Version(version) => version.unique(),
             Condition::WrittenAt(revision) => Version::written_at(revision),
         }))
     }

@@ -50,7 +50,7 @@ pub(super) async fn get(node: Node, request: Request) -> Result<Response, HttpEr
             Ok(reservation.attach(value_response(versioned, tag)))
         }
         Answer::Value(None) => Err(error::no_key()),
-        Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {
+        Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
             Err(error::wrong_kind())
         }
     }
@@ -144,7 +144,7 @@ pub(super) async fn delete(node: Node, request: Request) -> Result<StatusCode, H
 
 fn value_response(versioned: Versioned, tag: HeaderValue) -> Response {
     let Versioned { version: _, value, created, modified, lease } = versioned;
-    // Without a charset, clients guess the encoding of text. Released clients expect none for other values.
+    // Without a charset, clients guess the encoding of text. `docs/http.md` promises none for other values.
     // The compiler vectorizes this loop, which makes it faster than `is_ascii`.
     let is_ascii = value.iter().fold(0, |bits, byte| bits | byte).is_ascii();
     let content_type = if !is_ascii && str::from_utf8(&value).is_ok() {

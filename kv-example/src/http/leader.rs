@@ -1,5 +1,5 @@
-//! Finds the HTTP address of the leader. If the leader runs an earlier release, a follower cannot forward
-//! writes to it. The follower then gives the leader's address to its clients instead.
+//! Finds the HTTP address of the leader, for the error `not-leader`. A client can then send a request there
+//! that this node could not forward.
 
 use std::time::{Duration, Instant};
 
@@ -62,9 +62,8 @@ impl Leader {
         let members = status.configuration.members().into_iter();
         let addresses: Vec<_> = members.map(|member| (member.id, member.address.clone())).collect();
         self.client.connector().learn(&addresses);
-        let http = match self.client.query_at(leader, &Query::About).await {
-            Ok(Answer::About(about)) => about.http,
-            // A node that runs another version of the program might not know this query.
+        let http = match self.client.query_at(leader, &Query::NodeInfo).await {
+            Ok(Answer::NodeInfo(info)) => info.http,
             Ok(Answer::Value(_) | Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_))
             | Err(_) => None,
         };

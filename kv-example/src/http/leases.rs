@@ -77,8 +77,8 @@ pub(super) async fn grant(
 }
 
 /// Returns the `Location` of a new lease. If the request came through a proxy, the client gets a relative
-/// link, because the proxy may have removed a prefix from the path. Other clients get an absolute path, as in
-/// earlier releases, because they may append the link to the address of the node.
+/// link, because the proxy may have removed a prefix from the path. Other clients get an absolute path,
+/// because they may append the link to the address of the node.
 fn location(lease: LeaseId, version: Version, headers: &HeaderMap) -> String {
     let is_of_proxy = |name: &HeaderName| {
         name == FORWARDED || name == VIA || name.as_str().starts_with("x-forwarded-")
@@ -153,7 +153,7 @@ pub(super) async fn get(
             Ok(json_response(StatusCode::OK, &info))
         }
         Answer::Lease(None) => Err(error::no_lease(StatusCode::NOT_FOUND)),
-        Answer::Value(_) | Answer::Page(_) | Answer::Changes(_) | Answer::About(_) => {
+        Answer::Value(_) | Answer::Page(_) | Answer::Changes(_) | Answer::NodeInfo(_) => {
             Err(error::wrong_kind())
         }
     }

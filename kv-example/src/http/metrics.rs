@@ -6,7 +6,7 @@ use raft_dashboard::Exporter;
 use raft_rsm::{Consistency, Raft};
 use raft_service::http::Routes;
 
-use crate::store::{Answer, Holds, Query, Quota, Store};
+use crate::store::{Answer, Query, Quota, Store, Usage};
 
 pub(crate) fn with_quota_metrics(routes: Routes<Store>, quota: Arc<Quota>) -> Routes<Store> {
     routes.metrics(move |_, mut text: Exporter| {
@@ -22,14 +22,14 @@ pub(crate) fn with_quota_metrics(routes: Routes<Store>, quota: Arc<Quota>) -> Ro
 }
 
 pub(super) async fn add(raft: Raft<Store>, mut text: Exporter) -> Exporter {
-    if let Ok(Answer::About(about)) = raft.query_with(Query::About, Consistency::Stale).await {
-        of_store(&mut text, &about.holds);
+    if let Ok(Answer::NodeInfo(info)) = raft.query_with(Query::NodeInfo, Consistency::Stale).await {
+        of_store(&mut text, &info.usage);
     }
     text
 }
 
-fn of_store(text: &mut Exporter, holds: &Holds) {
-    let Holds { keys, leases, history_bytes, history_from, history_to: _, history_age } = *holds;
+fn of_store(text: &mut Exporter, usage: &Usage) {
+    let Usage { keys, leases, history_bytes, history_from, history_to: _, history_age } = *usage;
     text.single("kv_keys", "gauge", "Keys in the store.", keys);
     text.single("kv_leases", "gauge", "Leases that have not ended.", leases);
     let help = "Bytes of the history of changes, which watches read.";

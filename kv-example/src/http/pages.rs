@@ -37,7 +37,7 @@ pub(super) async fn get(
     }
     match node.caller.query_with(Query::Scan { prefix, after, limit }, consistency.into()).await? {
         Answer::Page(page) => Ok(Json(page_json(&page))),
-        Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {
+        Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
             Err(error::wrong_kind())
         }
     }

@@ -3,7 +3,7 @@
 //! The tag is normally the version of the key, as in `"3"`. If an earlier value of the key had the
 //! same version, the tag also contains the revision of the last write, as in `"3-17"`.
 
-use std::sync::PoisonError;
+use std::sync::{PoisonError, RwLockReadGuard};
 
 use axum::extract::Request;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
@@ -16,7 +16,7 @@ use crate::store::{Answer, Query, Repeats, Revision, Version, Versioned};
 
 impl Node {
     pub(super) fn tag(&self, key: &str, value: &Versioned) -> HeaderValue {
-        let is_unique = self.versions(|repeats| repeats.is_unique(key, value));
+        let is_unique = self.repeats().is_unique(key, value);
         tag_of(value.version, (!is_unique).then_some(value.modified))
     }
 
@@ -52,19 +52,15 @@ impl Node {
         if self.caller.raft().leadership().is_none() {
             self.caller.query(get()).await?;
         }
-        if self.versions(|repeats| repeats.has_only_unique(key)) {
+        if self.repeats().has_only_unique(key) {
             return Ok(None);
         }
         let now = self.caller.raft().query_with(get(), Consistency::Stale).await;
         Ok(if let Ok(Answer::Value(now)) = now { now } else { None })
     }
 
-    /// Returns the result of the check `are_unique` on the store's record of reused versions. Returns true
-    /// without checking if the server has no access to that record.
-    fn versions(&self, are_unique: impl FnOnce(&Repeats) -> bool) -> bool {
-        let repeats = self.repeats.as_ref();
-        let repeats = repeats.map(|repeats| repeats.read().unwrap_or_else(PoisonError::into_inner));
-        repeats.is_none_or(|repeats| are_unique(&repeats))
+    fn repeats(&self) -> RwLockReadGuard<'_, Repeats> {
+        self.repeats.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

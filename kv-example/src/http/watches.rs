@@ -201,7 +201,7 @@ impl Watch {
         let query = Query::Changes { prefix: self.prefix.clone(), from: self.next };
         match self.node.caller.query_when_ready(query, wait).await? {
             Answer::Changes(changes) => Ok(changes),
-            Answer::Value(_) | Answer::Page(_) | Answer::Lease(_) | Answer::About(_) => {
+            Answer::Value(_) | Answer::Page(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
                 Err(error::wrong_kind())
             }
         }
@@ -251,7 +251,7 @@ impl Node {
         let query = Query::Scan { prefix: String::new(), after: None, limit: 0 };
         match self.caller.query(query).await? {
             Answer::Page(page) => Ok(page.revision),
-            Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {
+            Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
                 Err(error::wrong_kind())
             }
         }

@@ -263,7 +263,6 @@ impl Write {
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(alias = "CommandResult")]
 pub enum Response {
     /// The value was written.
     Written {
@@ -345,7 +344,8 @@ pub enum Query {
     },
     /// Reads information about the node that answers, which is not part of the replicated state.
     /// The client must send this query to a specific node.
-    About,
+    #[serde(rename = "About")]
+    NodeInfo,
 }
 
 /// A position between two events. A watch that continues at the position from its last answer
@@ -367,8 +367,7 @@ impl Cursor {
     /// count is so high.
     const OF_WATCHED_KEYS: u32 = 1 << 31;
 
-    /// Returns the position after the first `skip` events of watched keys in `revision`. Older releases do
-    /// not understand such a position, so use it only in queries to the local node.
+    /// Returns the position after the first `skip` events of watched keys in `revision`.
     pub(crate) fn after_watched(revision: Revision, skip: u32) -> Cursor {
         Cursor { revision, skip: if skip > 0 { skip | Cursor::OF_WATCHED_KEYS } else { 0 } }
     }
@@ -412,7 +411,6 @@ pub enum Change {
 
 /// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(alias = "QueryResult")]
 pub enum Answer {
     /// The answer to [`Query::Get`]: the value, or `None` if the key does not exist.
     Value(Option<Versioned>),
@@ -422,25 +420,27 @@ pub enum Answer {
     Changes(Changes),
     /// The answer to [`Query::Lease`]: the lease, or `None` if it does not exist or has ended.
     Lease(Option<LeaseInfo>),
-    /// The answer to [`Query::About`].
-    About(About),
+    /// The answer to [`Query::NodeInfo`].
+    #[serde(rename = "About")]
+    NodeInfo(NodeInfo),
 }
 
 /// Information about one node, which is not part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(alias = "NodeInfo")]
-pub struct About {
+#[serde(rename = "About")]
+pub struct NodeInfo {
     /// The address at which the node serves HTTP, as `HOST:PORT`, or `None` if it does not serve
     /// HTTP.
     pub http: Option<String>,
     /// The amount of data on the node.
-    pub holds: Holds,
+    #[serde(rename = "holds")]
+    pub usage: Usage,
 }
 
-/// Usage statistics: the amount of data on a node.
+/// The amount of data on a node.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(alias = "Usage")]
-pub struct Holds {
+#[serde(rename = "Holds")]
+pub struct Usage {
     /// The number of keys.
     pub keys: u64,
     /// The number of leases that have not ended.

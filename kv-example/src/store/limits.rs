@@ -43,7 +43,7 @@ pub struct Limits {
 
 /// The command exceeds a limit of the node. It will never take effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LimitError {
+pub(crate) enum LimitError {
     /// The key is too long.
     #[error("the key has {bytes} bytes, the limit is {bytes_max}")]
     Key {
@@ -112,7 +112,7 @@ pub const LEASE_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Why a node cannot have these limits.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ImpossibleLimits {
+pub(crate) enum ImpossibleLimits {
     /// The limit on keys is 0 or too high.
     #[error("the limit on keys is {0} bytes, but must be from 1 to {KEY_BYTES_POSSIBLE}")]
     Key(usize),
@@ -155,7 +155,7 @@ impl Limits {
     ///
     /// # Errors
     /// Returns the limit that is too high or too low.
-    pub fn check_possible(&self) -> Result<(), ImpossibleLimits> {
+    pub(crate) fn check_possible(&self) -> Result<(), ImpossibleLimits> {
         let Limits { key_bytes_max, value_bytes_max, history_bytes_max } = *self;
         if !(1..=KEY_BYTES_POSSIBLE).contains(&key_bytes_max) {
             return Err(ImpossibleLimits::Key(key_bytes_max));
@@ -187,7 +187,7 @@ impl Limits {
     ///
     /// # Errors
     /// Returns the limit that the command exceeds.
-    pub fn check(&self, command: &Command) -> Result<(), LimitError> {
+    pub(crate) fn check(&self, command: &Command) -> Result<(), LimitError> {
         match command {
             Command::Put { key, value, .. } | Command::Set { key, value, .. } => {
                 self.check_key(key).and(self.check_value(value))

@@ -34,14 +34,6 @@ pub(crate) struct Quota {
     node: OnceLock<Weak<Raft<Store>>>,
 }
 
-// A released `Store` is unwind safe. A panic cannot leave a quota half changed, and it only reads its node's status.
-impl std::panic::RefUnwindSafe for Quota {}
-
-const _: () = {
-    const fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
-    is_unwind_safe::<Store>();
-};
-
 impl Quota {
     pub(crate) fn new(bytes_max: Option<u64>) -> Quota {
         Quota { bytes_max, ..Quota::default() }

@@ -100,7 +100,7 @@ fn put_with_wrong_version_returns_current_version() {
 fn put_with_version_of_absent_key_returns_no_key() {
     let mut store = Store::default();
     assert_eq!(put(&mut store, "k", b"a", 1), Response::NoKey);
-    assert!(store.is_empty());
+    assert!(store.state.map.is_empty());
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn delete_checks_version_only_if_given() {
     assert_eq!(delete(&mut store, "k", Some(1)), Response::NoKey);
     put(&mut store, "k", b"a", 0);
     assert_eq!(delete(&mut store, "k", None), Response::Deleted { version: Version(1) });
-    assert!(store.is_empty());
+    assert!(store.state.map.is_empty());
 }
 
 #[test]

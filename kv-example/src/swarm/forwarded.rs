@@ -7,7 +7,7 @@ use raft_sim::history::Ended;
 use raft_sim::workload::Session;
 
 use super::outcome::answered;
-use super::{Clerks, Reply, StoreMachine, StoreWorkload, WriteMode};
+use super::{Clients, Reply, StoreMachine, StoreWorkload, WriteMode};
 use crate::store::Command;
 
 /// The probability that a write is forwarded, if it is eligible (see `Forwarded::draw`).
@@ -43,7 +43,7 @@ impl<M: StoreMachine> Forwarded<M> {
         Some(Forwarded { cluster, nodes, idempotency_key })
     }
 
-    pub(super) async fn carry_out<C>(self, clerks: &Clerks<C>, command: &Command) -> Ended<Reply> {
+    pub(super) async fn carry_out<C>(self, clerks: &Clients<C>, command: &Command) -> Ended<Reply> {
         let Forwarded { cluster, nodes, idempotency_key: key } = self;
         let send = |id| cluster.forward_with_key(id, key.clone(), command.clone());
         let results = join_all(nodes.into_iter().map(send)).await;

@@ -10,7 +10,7 @@ use raft_sim::workload::{Session, command_failed};
 
 use super::judge::{Observations, Promise, Watched};
 use super::model::{Reply, Request};
-use super::{Clerks, Member, StoreWorkload};
+use super::{Clients, Member, StoreWorkload};
 use crate::clerk::{LeaseError, TransactError, Watch, WatchError};
 use crate::store::{Answer, Cursor, Event, LeaseId, Query, Revision, Transaction, Write};
 
@@ -41,7 +41,7 @@ const STUCK_REQUESTS: usize = 10;
 /// The maximum number of keys on a page. All keys of a run fit on such a page.
 const PAGE_KEYS: u32 = 10_000;
 
-impl<M> Clerks<M> {
+impl<M> Clients<M> {
     fn count(&self, what: &'static str) {
         self.kept().count(what);
     }
@@ -248,10 +248,10 @@ impl<M> Clerks<M> {
         // discarded. To avoid a false alarm, skip any node whose history does not reach `now` yet.
         let Ok(now) = member.brief.revision().await else { return };
         for node in watch.forgot() {
-            let about = member.brief.client().query_at(*node, &Query::About).await;
-            let Ok(Answer::About(about)) = about else { continue };
-            let begin = about.holds.history_from;
-            let end = about.holds.history_to;
+            let info = member.brief.client().query_at(*node, &Query::NodeInfo).await;
+            let Ok(Answer::NodeInfo(info)) = info else { continue };
+            let begin = info.usage.history_from;
+            let end = info.usage.history_to;
             if end < now {
                 continue;
             }

@@ -51,7 +51,7 @@ fn found<M: StateMachine, W: Workload<Machine = M>>(
 fn store_passes_simulation_of_many_seeds() {
     let mut counts = BTreeMap::<String, u64>::new();
     for seed in test_support::seeds(0..20) {
-        let run = Simulation::new(seed).machine(store).workload(Clerks::default());
+        let run = Simulation::new(seed).machine(store).workload(Clients::default());
         let report = run.run().unwrap_or_else(|failure| panic!("{failure}"));
         assert_eq!(report.undecided, None);
         for (what, count) in report.counts.workload {

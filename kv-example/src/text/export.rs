@@ -6,7 +6,7 @@ use raft_rsm::ClientError;
 
 use super::{MANIFEST_KEY, Manifest, line_key, line_number};
 use crate::clerk::Clerk;
-use crate::store::{Store, Version, Versioned};
+use crate::store::{Version, Versioned};
 
 /// The number of keys on one page. The store already limits the size of a page in bytes, so this
 /// number only limits the work that a node does for one answer.
@@ -15,7 +15,7 @@ const PAGE_KEYS: u32 = 4096;
 /// Why an export failed. A part of the text may have been written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ExportError {
+pub(crate) enum ExportError {
     /// The store has no text.
     #[error("there is no text in the store: import one first")]
     NoText,
@@ -54,7 +54,10 @@ pub enum ExportError {
 ///
 /// # Errors
 /// Returns an [`ExportError`].
-pub async fn export(clerk: &Clerk, out: &mut (dyn Write + Send)) -> Result<u64, ExportError> {
+pub(crate) async fn export(
+    clerk: &Clerk,
+    out: &mut (dyn Write + Send),
+) -> Result<u64, ExportError> {
     let (manifest, version) = manifest(clerk).await?;
     if !manifest.complete {
         return Err(ExportError::Incomplete { lines: manifest.lines });
@@ -81,16 +84,7 @@ pub async fn export(clerk: &Clerk, out: &mut (dyn Write + Send)) -> Result<u64, 
     Ok(manifest.lines)
 }
 
-/// Reads the stored text from one replica's state, writes it to `out`, and returns the number of lines.
-///
-/// # Errors
-/// Returns an [`ExportError`], but never [`ExportError::Client`].
-pub fn export_replica(store: &Store, out: &mut (dyn Write + Send)) -> Result<u64, ExportError> {
-    export_entries(store.get(MANIFEST_KEY), store.iter(), out)
-}
-
-/// Like [`export_replica`], but reads from `entries`, which must hold all keys of a replica in ascending
-/// order.
+/// Like [`export`], but reads from `entries`, which must hold all keys of a replica in ascending order.
 pub(crate) fn export_entries<'s>(
     manifest: Option<&Versioned>,
     entries: impl IntoIterator<Item = (impl AsRef<str>, &'s Versioned)>,

@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::stream;
 use raft_rsm::ClientError;
 
-use super::{Lines, LinesError, MANIFEST_KEY, Manifest, Survey, line_key};
+use super::{Lines, LinesError, MANIFEST_KEY, Manifest, Statistics, line_key};
 use crate::clerk::{Clerk, DeleteError, PutError};
 use crate::store::{Version, Versioned};
 
@@ -27,7 +27,7 @@ pub struct Import<'a> {
     /// The client that writes the lines.
     pub clerk: &'a Clerk,
     /// The result of a first pass over the text: its size, and whether it ends with a line feed.
-    pub survey: Survey,
+    pub statistics: Statistics,
     /// The number of requests in flight.
     pub window: NonZeroUsize,
     /// Called after each line with the number of lines that are safely in the store.
@@ -53,10 +53,10 @@ pub enum ImportError {
     /// The text could not be read.
     #[error(transparent)]
     Lines(#[from] LinesError),
-    /// The text has changed since the first pass over it ([`Import::survey`]).
+    /// The text has changed since the first pass over it ([`Import::statistics`]).
     #[error("the text changed while it was read: it had {expected} lines, and now has {found}")]
     Changed {
-        /// The number of lines that the survey counted.
+        /// The number of lines that the first pass counted.
         expected: u64,
         /// The number of lines that the import has read. The import stops reading at the first line
         /// beyond `expected`.
@@ -141,7 +141,7 @@ impl StoredLines<'_> {
 }
 
 impl Import<'_> {
-    /// Writes the lines of `text`. This must be the text that [`Import::survey`] describes.
+    /// Writes the lines of `text`. This must be the text that [`Import::statistics`] describes.
     ///
     /// The import tries to create a key for each line. If the key already holds this line, the import
     /// leaves it alone. If the key holds a different line from an earlier import, the import overwrites it.
@@ -162,7 +162,7 @@ impl Import<'_> {
         let read_to = Some(line_key(skipped));
         let mut existing = StoredLines { clerk: self.clerk, page: BTreeMap::new(), read_to };
         let mut found = Inspection::default();
-        for (_, line) in (0..self.survey.lines).zip(Lines::new(text)) {
+        for (_, line) in (0..self.statistics.lines).zip(Lines::new(text)) {
             let (number, line) = line?;
             if let Some(current) = existing.get(number).await? {
                 let is_same = *current == line;
@@ -189,7 +189,7 @@ impl Import<'_> {
         text: impl BufRead,
         inspection: Inspection,
     ) -> Result<Imported, ImportError> {
-        let Survey { lines, final_line_feed, bytes: _ } = self.survey;
+        let Statistics { lines, final_line_feed, bytes: _ } = self.statistics;
         let Inspection { longest, stored, common } = inspection;
         let (before, version) = self.manifest().await?;
         let lines_max = before.map_or(0, |before| before.lines_max);
@@ -287,7 +287,7 @@ impl Import<'_> {
         text: impl BufRead,
         replaceable_max: u64,
     ) -> Result<Imported, ImportError> {
-        let expected = self.survey.lines;
+        let expected = self.statistics.lines;
         let mut imported = Imported::default();
         let mut outcomes = stream::iter(Lines::new(text))
             .map(|line| async {

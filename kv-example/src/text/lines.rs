@@ -11,10 +11,9 @@ pub const LINE_BYTES_MAX: usize = crate::limits::VALUE_BYTES_POSSIBLE;
 /// The maximum number of lines. The key of a line has ten digits.
 const LINES_MAX: u64 = 9_999_999_999;
 
-/// The statistics of a text: its size, and whether it ends with a line feed.
+/// The size of a text, and whether it ends with a line feed.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-#[doc(alias = "Statistics")]
-pub struct Survey {
+pub struct Statistics {
     /// The number of lines. If the text does not end with a line feed, the bytes after the last one
     /// count as a line.
     pub lines: u64,
@@ -48,8 +47,8 @@ pub enum LinesError {
 ///
 /// # Errors
 /// Returns a [`LinesError`].
-pub fn survey(text: &mut dyn BufRead) -> Result<Survey, LinesError> {
-    let mut survey = Survey { final_line_feed: false, ..Survey::default() };
+pub fn statistics(text: &mut dyn BufRead) -> Result<Statistics, LinesError> {
+    let mut statistics = Statistics { final_line_feed: false, ..Statistics::default() };
     let mut line_bytes = 0;
     loop {
         let buffer = text.fill_buf()?;
@@ -57,32 +56,32 @@ pub fn survey(text: &mut dyn BufRead) -> Result<Survey, LinesError> {
             break;
         }
         if line_bytes == 0 {
-            survey.lines += 1;
+            statistics.lines += 1;
         }
         let line_feed = buffer.iter().position(|byte| *byte == b'\n');
         let content_bytes = line_feed.unwrap_or(buffer.len());
-        if survey.lines > LINES_MAX {
+        if statistics.lines > LINES_MAX {
             return Err(LinesError::TooMany);
         }
         line_bytes += content_bytes;
         if line_bytes > LINE_BYTES_MAX {
-            return Err(LinesError::TooLong { line: survey.lines });
+            return Err(LinesError::TooLong { line: statistics.lines });
         }
-        survey.final_line_feed = line_feed.is_some();
+        statistics.final_line_feed = line_feed.is_some();
         if line_feed.is_some() {
             line_bytes = 0;
         }
         let taken = content_bytes + usize::from(line_feed.is_some());
-        survey.bytes += taken as u64;
+        statistics.bytes += taken as u64;
         text.consume(taken);
     }
-    Ok(survey)
+    Ok(statistics)
 }
 
 /// An iterator over the lines of a text. It returns the number of each line, starting at 1, and the
 /// line without its line feed.
 #[derive(Debug)]
-pub struct Lines<R> {
+pub(crate) struct Lines<R> {
     text: R,
     number: u64,
     failed: bool,
@@ -90,7 +89,7 @@ pub struct Lines<R> {
 
 impl<R: BufRead> Lines<R> {
     /// Creates an iterator over the remaining lines of `text`.
-    pub fn new(text: R) -> Lines<R> {
+    pub(crate) fn new(text: R) -> Lines<R> {
         Lines { text, number: 0, failed: false }
     }
 
@@ -133,11 +132,11 @@ mod tests {
         Lines::new(text).map(|line| line.unwrap().1).collect()
     }
 
-    fn survey_of(text: &[u8]) -> (u64, bool) {
+    fn statistics_of(text: &[u8]) -> (u64, bool) {
         // The buffer has 3 bytes, so that lines extend across its boundaries.
-        let survey = survey(&mut io::BufReader::with_capacity(3, text)).unwrap();
-        assert_eq!(survey.bytes, text.len() as u64);
-        (survey.lines, survey.final_line_feed)
+        let statistics = statistics(&mut io::BufReader::with_capacity(3, text)).unwrap();
+        assert_eq!(statistics.bytes, text.len() as u64);
+        (statistics.lines, statistics.final_line_feed)
     }
 
     #[test]
@@ -150,12 +149,12 @@ mod tests {
     }
 
     #[test]
-    fn survey_counts_lines_and_detects_final_line_feed() {
-        assert_eq!(survey_of(b""), (0, false));
-        assert_eq!(survey_of(b"\n"), (1, true));
-        assert_eq!(survey_of(b"a"), (1, false));
-        assert_eq!(survey_of(b"abc\n"), (1, true));
-        assert_eq!(survey_of(b"abcd\n\n\nefg"), (4, false));
+    fn statistics_count_lines_and_detect_final_line_feed() {
+        assert_eq!(statistics_of(b""), (0, false));
+        assert_eq!(statistics_of(b"\n"), (1, true));
+        assert_eq!(statistics_of(b"a"), (1, false));
+        assert_eq!(statistics_of(b"abc\n"), (1, true));
+        assert_eq!(statistics_of(b"abcd\n\n\nefg"), (4, false));
     }
 
     #[test]
@@ -165,7 +164,7 @@ mod tests {
             // lines.
             let text: Vec<u8> =
                 text.into_iter().map(|byte| if byte % 3 == 0 { b'\n' } else { byte }).collect();
-            let (count, final_line_feed) = survey_of(&text);
+            let (count, final_line_feed) = statistics_of(&text);
             let lines = lines(&text);
             let mut again = lines.join(&b'\n');
             if final_line_feed {
@@ -181,9 +180,9 @@ mod tests {
         let mut text = b"a\n".to_vec();
         text.resize(2 + LINE_BYTES_MAX, b'x');
         assert_eq!(lines(&text)[1].len(), LINE_BYTES_MAX);
-        assert_eq!(survey_of(&text), (2, false));
+        assert_eq!(statistics_of(&text), (2, false));
         text.extend_from_slice(b"x\nb\n");
-        let error = survey(&mut text.as_slice()).unwrap_err().to_string();
+        let error = statistics(&mut text.as_slice()).unwrap_err().to_string();
         assert!(error.starts_with("line 2 "), "{error}");
         let results: Vec<_> = Lines::new(text.as_slice()).collect();
         assert_eq!(results.len(), 2);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::StreamExt;
 use kv_example::clerk::Clerk;
-use kv_example::connect::{connect, within};
+use kv_example::connect::{connect, with_deadline};
 use kv_example::store::Version;
 use kv_example::text::{self, Import};
 use test_support::{TIME_LIMIT, eventually, wait_until};
@@ -23,10 +23,10 @@ fn text(lines: usize) -> Vec<u8> {
 /// once, when half of the lines are acknowledged.
 fn import(members: &str, text: &[u8], at_half: impl FnOnce() + Send) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let survey = text::survey(&mut { text }).unwrap();
+    let statistics = text::statistics(&mut { text }).unwrap();
     let at_half = Mutex::new(Some(at_half));
     let progress = |done| {
-        if done >= survey.lines / 2
+        if done >= statistics.lines / 2
             && let Some(at_half) = at_half.lock().unwrap().take()
         {
             at_half();
@@ -34,12 +34,12 @@ fn import(members: &str, text: &[u8], at_half: impl FnOnce() + Send) {
     };
     let imported = runtime.block_on(async {
         let members = members.parse().unwrap();
-        let clerk = Clerk::new(connect(&members, within(TIME_LIMIT)).unwrap());
+        let clerk = Clerk::new(connect(&members, with_deadline(TIME_LIMIT)).unwrap());
         let window = NonZeroUsize::new(64).unwrap();
-        Import { clerk: &clerk, survey, window, progress: &progress }.run(text).await
+        Import { clerk: &clerk, statistics, window, progress: &progress }.run(text).await
     });
     let imported = imported.unwrap();
-    assert_eq!(imported.written + imported.present, survey.lines);
+    assert_eq!(imported.written + imported.present, statistics.lines);
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn rounds_of_kills_under_load_lose_no_write() {
     let mut cluster = start_cluster(3, &["--snapshot-log-bytes", "50000"]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
-    let client = connect(&cluster.members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
+    let client = connect(&cluster.members.parse().unwrap(), with_deadline(TIME_LIMIT)).unwrap();
     let clerk = Arc::new(Clerk::new(client));
     let acknowledged = Arc::new(Mutex::new(Vec::new()));
     for writer in 0..16 {

@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use kv_example::clerk::{Clerk, PutError};
-use kv_example::connect::{connect, within};
+use kv_example::connect::{connect, with_deadline};
 use kv_example::store::{Version, Versioned};
 use test_support::{TIME_LIMIT, wait_until};
 
@@ -28,7 +28,7 @@ impl Load {
         let counted = Arc::clone(&writes);
         let clients = std::thread::spawn(move || {
             tokio::runtime::Runtime::new().unwrap().block_on(async {
-                let client = connect(&members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
+                let client = connect(&members.parse().unwrap(), with_deadline(TIME_LIMIT)).unwrap();
                 let clients = (0..count).map(|number| {
                     let clerk = Clerk::new(client.clone());
                     run(clerk, format!("load/{number}"), Arc::clone(&told), Arc::clone(&counted))

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kv_example::clerk::{Clerk, DeleteError, PutError};
-use kv_example::connect::within;
+use kv_example::connect::with_deadline;
 use kv_example::store::Version;
 use raft_rsm::Client;
 use raft_rsm::runtime::TokioRuntime;
@@ -27,7 +27,7 @@ fn with_lossy_clerk<F: Future<Output = ()>>(test: impl FnOnce(Clerk, Arc<Lossy>)
         let inner = TokioConnector::new(members, None, TcpLimits::default(), Arc::clone(&runtime));
         let lossy = Lossy::new(inner, Loses::AnyAnswer);
         // A call that times out would be a further lost answer.
-        let mut options = within(TIME_LIMIT);
+        let mut options = with_deadline(TIME_LIMIT);
         options.call_timeout = TIME_LIMIT / 2;
         let client = Client::new(Arc::clone(&lossy) as _, runtime, options);
         test(Clerk::new(client), lossy).await;

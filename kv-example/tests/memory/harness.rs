@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::executor::block_on;
 use kv_example::clerk::Clerk;
-use kv_example::node::SNAPSHOT_LOG_BYTES;
 use kv_example::store::{Store, Version};
 use peak_alloc::PeakAlloc;
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
@@ -34,7 +33,7 @@ pub(crate) fn scaled<T: Div<Output = T> + From<u8>>(full: T) -> T {
 pub(crate) fn options() -> Options {
     let mut options = Options::new(ONE);
     options.request_timeout = TIME_LIMIT;
-    options.snapshot_log_bytes = scaled(SNAPSHOT_LOG_BYTES);
+    options.snapshot_log_bytes = scaled(options.snapshot_log_bytes);
     let limits = &mut options.core.limits;
     limits.tail_bytes_max = scaled(limits.tail_bytes_max);
     limits.kept_bytes_max = scaled(limits.kept_bytes_max);

@@ -33,7 +33,7 @@ async fn reason_of_wait(locks: &FencedLock, name: &str) -> Option<String> {
     if let Some(failure) = locks.last_failure() {
         return Some(format!("the store has not answered yet: {failure}"));
     }
-    match timeout(REPORT_AFTER, locks.in_line(name)).await.ok()?.ok()? {
+    match timeout(REPORT_AFTER, locks.queue_len(name)).await.ok()?.ok()? {
         0 | 1 => None,
         2 => Some("another client holds it".to_owned()),
         clients => Some(format!(

@@ -253,7 +253,7 @@ fn lock_is_kept_until_signalled_processes_end() {
     let shell: u32 = nodes.read("shell").trim().parse().unwrap();
     wait_until("the shell ends", || !signal("0", shell));
     let next = nodes.begin(&[], "[ -e done ]");
-    wait_until("the next one waits", || nodes.in_line() == 2);
+    wait_until("the next one waits", || nodes.queue_len() == 2);
     nodes.touch("go");
     assert_eq!(running.end().code, Some(128 + 15));
     assert_eq!(next.end().code, Some(0));
@@ -413,9 +413,9 @@ fn run_leaves_queue_on_sigterm() {
     // The lease lasts an hour. So the next client gets the lock in time only if this client leaves
     // the queue.
     let waiting = nodes.begin(&["--ttl", "1h"], "touch started");
-    wait_until("the client waits", || nodes.in_line() == 2);
+    wait_until("the client waits", || nodes.queue_len() == 2);
     let behind = nodes.begin(&[], "exit 0");
-    wait_until("the next one waits", || nodes.in_line() == 3);
+    wait_until("the next one waits", || nodes.queue_len() == 3);
     waiting.signal("TERM");
     assert_eq!(waiting.end().code, Some(128 + 15));
     holder.process.end().ok();

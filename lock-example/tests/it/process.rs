@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use kv_example::clerk::Clerk;
-use kv_example::connect::{connect, within};
+use kv_example::connect::{connect, with_deadline};
 use lock_example::fenced::FencedLock;
 use raft_rsm::runtime::TokioRuntime;
 use test_support::{Process, ProcessCluster, Ran, TIME_LIMIT, act_as_main, wait_until};
@@ -70,7 +70,7 @@ impl Nodes {
     /// Starts the store, and waits until it answers.
     pub(crate) fn start() -> Nodes {
         let nodes = Nodes::spawn(ProcessCluster::new(1), "");
-        nodes.in_line();
+        nodes.queue_len();
         nodes
     }
 
@@ -143,16 +143,17 @@ impl Nodes {
     /// Calls a function with a client of the store.
     pub(crate) fn with_clerk<T>(&self, work: impl AsyncFnOnce(Clerk) -> T) -> T {
         tokio::runtime::Runtime::new().unwrap().block_on(async {
-            let client = connect(&self.store.members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
+            let client =
+                connect(&self.store.members.parse().unwrap(), with_deadline(TIME_LIMIT)).unwrap();
             work(Clerk::new(client)).await
         })
     }
 
     /// Returns how many clients hold the lock or wait for it.
-    pub(crate) fn in_line(&self) -> usize {
+    pub(crate) fn queue_len(&self) -> usize {
         self.with_clerk(async |clerk| {
             let runtime = Arc::new(TokioRuntime::current().unwrap());
-            FencedLock::new(clerk, runtime).in_line("l").await.unwrap()
+            FencedLock::new(clerk, runtime).queue_len("l").await.unwrap()
         })
     }
 
@@ -176,7 +177,7 @@ impl Nodes {
     }
 }
 
-/// A process that holds the lock "l" ([`lock_example::hold`]). Dropping this kills the process.
+/// A process that holds the lock "l" (`lock-example hold`). Dropping this kills the process.
 pub(crate) struct Holder {
     pub(crate) process: Process,
     answers: usize,

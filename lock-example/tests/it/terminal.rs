@@ -117,7 +117,7 @@ fn ctrl_c_reaches_command_in_its_own_process_group() {
     terminal.enter_run(&nodes, "", "{run}", waits);
     nodes.wait_for("started");
     terminal.press(CTRL_C);
-    wait_until("the lock is free", || nodes.in_line() == 0);
+    wait_until("the lock is free", || nodes.queue_len() == 0);
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn lock_is_kept_after_ctrl_c_until_background_work_ends() {
     nodes.wait_for("started");
     terminal.press(CTRL_C);
     let next = nodes.begin(&[], "[ -e done ]");
-    wait_until("the next one waits", || nodes.in_line() == 2);
+    wait_until("the next one waits", || nodes.queue_len() == 2);
     nodes.touch("go");
     assert_eq!(next.end().code, Some(0));
 }

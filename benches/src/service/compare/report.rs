@@ -1,6 +1,6 @@
 //! Formats the results of one case as tables or as lines of JSON.
 
-use kv_example::output::table;
+use raft_service::stdio::table;
 use serde_json::json;
 
 use super::case::{Case, Contestant, Scenario, Unit, name};

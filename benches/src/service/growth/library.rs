@@ -6,8 +6,8 @@ use std::sync::Arc;
 use anyhow::Result;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use kv_example::output::table;
 use raft_rsm::{SessionId, SessionRequest};
+use raft_service::stdio::table;
 
 use crate::service::contestant::{Cluster, SMALL_BYTES, Settings};
 use crate::service::load::{Load, PAYLOAD_BYTES, payload};

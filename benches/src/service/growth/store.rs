@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use futures::future::try_join_all;
 use kv_example::clerk::Clerk;
-use kv_example::output::{size, table};
 use lock_example::fenced::FencedLock;
 use raft_rsm::runtime::TokioRuntime;
+use raft_service::stdio::{size, table};
 use tokio::time::sleep;
 
 use crate::service::contestant::{Connection, Database};

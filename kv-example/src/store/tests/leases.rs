@@ -85,7 +85,7 @@ fn revoke_deletes_keys_and_can_be_repeated() {
     tie(&mut store, 2, 0, "tied", lease);
     let revoke = |store: &mut Store| apply(store, &context(3, 1), Command::Revoke { lease });
     assert_eq!(revoke(&mut store), Response::Revoked);
-    assert!(store.is_empty());
+    assert!(store.state.map.is_empty());
     assert_eq!(revoke(&mut store), Response::NoLease);
 }
 
@@ -160,12 +160,12 @@ fn about_query_returns_amount_of_data() {
     let mut store = store_of(&["a", "b"]);
     grant(&mut store, 2, 10, 5);
     store.advance(&context(3, 12));
-    let Answer::About(about) = store.query(Query::About) else { panic!() };
+    let Answer::NodeInfo(info) = store.query(Query::NodeInfo) else { panic!() };
     let history_age = Some(Duration::from_secs(12));
     let history_bytes = store.history.bytes() as u64;
     assert!(history_bytes > 0);
     let history_from = Revision(0);
     let history_to = Revision(3);
-    let holds = Holds { keys: 2, leases: 1, history_bytes, history_from, history_to, history_age };
-    assert_eq!(about.holds, holds);
+    let usage = Usage { keys: 2, leases: 1, history_bytes, history_from, history_to, history_age };
+    assert_eq!(info.usage, usage);
 }

@@ -54,12 +54,12 @@ impl Step {
         match self.kind {
             0..=1 => Command::Put { key, value, version: Version(self.version.unwrap_or(0)) },
             2 => {
-                let lease = Some(lease).filter(|_| self.key.is_multiple_of(2));
+                let lease = self.key.is_multiple_of(2).then_some(lease);
                 Command::Set { key, value, version: self.version.map(Version), lease }
             }
             3 => Command::Delete { key, version: self.version.map(Version) },
             4..=6 => {
-                let lease = Some(lease).filter(|_| self.kind != 4);
+                let lease = (self.kind != 4).then_some(lease);
                 let version = self.version.map(Version);
                 let condition = version.map(|version| Condition { key: key.clone(), version });
                 let first = Write::Put { key, value: value.clone(), lease };

@@ -72,8 +72,8 @@ fn versions_after_recovery_are_not_unique() {
     assert_eq!(put_if(&mut store, after + 1, Version::written_at(Revision(after))), written(3));
 }
 
-/// Until version 2 is active, nodes of release 0.1.0 must be able to apply the same commands and to
-/// read the snapshots.
+/// A log from before version 2 must give the same results in a replay, and a node that `--version-max`
+/// holds back must write the earlier format.
 #[test]
 fn store_behaves_as_before_until_version_2_is_in_force() {
     while_in_force(1, || {

@@ -73,5 +73,5 @@ fn transaction_with_ended_lease_writes_nothing() {
     let lease = Some(LeaseId(99));
     let tied = Write::Put { key: "b".to_owned(), value: Bytes::new(), lease };
     assert_eq!(transact(&mut store, 1, vec![], vec![put("a", "x"), tied]), Response::NoLease);
-    assert!(store.is_empty());
+    assert!(store.state.map.is_empty());
 }

@@ -218,8 +218,8 @@ fn idle_watch_continues_after_restore() {
     // A second snapshot and restore lose no more of the history.
     let again = self::restored(&image_of(&restored)).unwrap();
     assert_eq!(events(&again, "a", from(2)), (vec![], from(7)));
-    let Answer::About(about) = again.query(Query::About) else { panic!() };
-    assert_eq!((about.holds.history_from, about.holds.history_age), (Revision(7), None));
+    let Answer::NodeInfo(info) = again.query(Query::NodeInfo) else { panic!() };
+    assert_eq!((info.usage.history_from, info.usage.history_age), (Revision(7), None));
 }
 
 /// The transaction has five events but only two keys, and a snapshot does not record the order of

@@ -14,11 +14,11 @@ enum Believes {
 
 struct Overconfident {
     believes: Believes,
-    clerks: Clerks,
+    clerks: Clients,
 }
 
 fn overconfident(believes: Believes) -> Overconfident {
-    Overconfident { believes, clerks: Clerks::default() }
+    Overconfident { believes, clerks: Clients::default() }
 }
 
 #[async_trait]

@@ -75,7 +75,7 @@ impl StateMachine for Faulty {
     fn query(&self, query: Query) -> Answer {
         let asked_from = match &query {
             Query::Changes { from, .. } => *from,
-            Query::Get { .. } | Query::Scan { .. } | Query::Lease { .. } | Query::About => {
+            Query::Get { .. } | Query::Scan { .. } | Query::Lease { .. } | Query::NodeInfo => {
                 Cursor::default()
             }
         };
@@ -123,10 +123,10 @@ impl StateMachine for Faulty {
 /// Checks that the simulation finds the bug, and that the first checker to report it is listed in
 /// `first`. If that is not the workload's own check, this check must also find the bug alone.
 fn is_found(fault: Fault, likely_seed: u64, first: &[&str]) {
-    let violated = found(faulty(fault), Clerks::<Faulty>::default, None, likely_seed);
+    let violated = found(faulty(fault), Clients::<Faulty>::default, None, likely_seed);
     assert!(first.contains(&&*violated.violation.checker), "{violated}");
     if violated.violation.checker != "workload" {
-        let alone = found(faulty(fault), Clerks::<Faulty>::default, Some("workload"), likely_seed);
+        let alone = found(faulty(fault), Clients::<Faulty>::default, Some("workload"), likely_seed);
         assert_eq!(alone.violation.checker, "workload");
     }
 }
@@ -135,7 +135,7 @@ fn is_found(fault: Fault, likely_seed: u64, first: &[&str]) {
 fn wrapper_without_fault_passes_simulation() {
     for seed in seeds(0..10) {
         let run = Simulation::new(seed).bounds(bounds()).machine(faulty(Fault::None));
-        run.workload(Clerks::default()).run().unwrap_or_else(|failure| panic!("{failure}"));
+        run.workload(Clients::default()).run().unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_example::clerk::Clerk;
-use kv_example::connect::{connect, within};
+use kv_example::connect::{connect, with_deadline};
 use kv_example::store::{Transaction, Write};
 use test_support::{Process, TIME_LIMIT};
 
@@ -31,7 +31,7 @@ pub(super) fn write_once(chaos: &Chaos) -> Vec<String> {
     let members = chaos.cluster().members.parse().unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let writers = (0..ONCE).map(|number| {
-            let clerk = Clerk::in_session(connect(&members, within(TIME_LIMIT)).unwrap());
+            let clerk = Clerk::in_session(connect(&members, with_deadline(TIME_LIMIT)).unwrap());
             write(chaos, clerk, number)
         });
         futures::future::join_all(writers).await.concat()

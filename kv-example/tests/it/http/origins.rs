@@ -77,7 +77,7 @@ fn browser_must_use_a_name_of_the_node() {
             );
         }
     }
-    // curl and Node.js may use any name, as in release 0.1.0.
+    // curl and Node.js may use any name.
     read(node, "proxy.example", "").is(200);
     read(node, "proxy.example", "accept-language: *\r\nsec-fetch-mode: cors\r\n").is(200);
 

@@ -77,7 +77,7 @@ fn evicted_waiter_queues_again() {
             let mut next = second.spawn_acquire(&lock, TTL, TIME_LIMIT);
             evict(&operator, &lock, 1, way).await;
             harness.sleep(TTL / 3 + 100 * MS).await;
-            assert_eq!(operator.fenced().in_line(&lock).await.unwrap(), 2, "{way:?}");
+            assert_eq!(operator.fenced().queue_len(&lock).await.unwrap(), 2, "{way:?}");
             assert!(guard.is_held() && next.try_recv().unwrap().is_none(), "{way:?}");
             guard.release().await.unwrap();
             let next = next.await.unwrap().unwrap();

@@ -169,7 +169,7 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
         // few repeated watches.
         let woken = requests() - before;
         assert!(woken <= 3 + 4, "{woken} requests for one release");
-        assert_eq!(clients[0].fenced().in_line("l").await.unwrap(), 9);
+        assert_eq!(clients[0].fenced().queue_len("l").await.unwrap(), 9);
         let ended = waiting.into_iter().filter_map(|mut turn| turn.try_recv().unwrap());
         let guards: Vec<_> = ended.map(Result::unwrap).collect();
         assert_eq!(guards.len(), 1);
@@ -291,7 +291,7 @@ fn client_that_gives_up_leaves_queue() {
         // The third client was woken when the second one left the queue, but the first client still
         // holds the lock.
         assert!(waits.try_recv().unwrap().is_none());
-        assert_eq!(first.fenced().in_line("l").await.unwrap(), 2);
+        assert_eq!(first.fenced().queue_len("l").await.unwrap(), 2);
         guard.release().await.unwrap();
         waits.await.unwrap().unwrap();
     });
@@ -331,7 +331,7 @@ fn try_acquire_does_not_stay_in_queue() {
         let ttl = 600 * SECOND;
         let guard = first.fenced().try_acquire("l", ttl, TIME_LIMIT).await.unwrap().unwrap();
         assert!(second.fenced().try_acquire("l", ttl, TIME_LIMIT).await.unwrap().is_none());
-        assert_eq!(first.fenced().in_line("l").await.unwrap(), 1);
+        assert_eq!(first.fenced().queue_len("l").await.unwrap(), 1);
         guard.release().await.unwrap();
         // A repeated release changes nothing.
         guard.release().await.unwrap();
@@ -346,7 +346,7 @@ fn locks_with_common_name_prefix_are_separate() {
         let _a = client.fenced().acquire("a", TTL, TIME_LIMIT).await.unwrap();
         let _b = client.fenced().acquire("a/b", TTL, SECOND).await.unwrap();
         let _c = client.fenced().acquire("a/0123456789abcdef", TTL, SECOND).await.unwrap();
-        assert_eq!(client.fenced().in_line("a").await.unwrap(), 1);
+        assert_eq!(client.fenced().queue_len("a").await.unwrap(), 1);
     });
 }
 

@@ -141,7 +141,7 @@ impl TestClient {
 
     /// Waits until `count` clients are in the queue of a fenced lock.
     pub(super) async fn wait_for_queue(&self, lock: &str, count: usize) {
-        while self.fenced().in_line(lock).await.unwrap() < count {
+        while self.fenced().queue_len(lock).await.unwrap() < count {
             self.harness.sleep(MS).await;
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kv_example::clerk::Clerk;
-use kv_example::connect::within;
+use kv_example::connect::with_deadline;
 use kv_example::store::{Answer, Query};
 use lock_example::{fenced, versioned};
 use raft_sim::NodeSetup;
@@ -23,7 +23,7 @@ async fn clients_with_delay(harness: &Harness, one_way: Duration) -> [TestClient
         Conditions { requests: passage.clone(), responses: passage, ..Conditions::reliable() };
     harness.cluster.network().set_conditions(conditions);
     [1, 2].map(|number| {
-        let mut client = harness.client_with(number, within(30 * SECOND));
+        let mut client = harness.client_with(number, with_deadline(30 * SECOND));
         client.clerk = Clerk::in_session(client.clerk.client().clone());
         client
     })
@@ -35,8 +35,8 @@ fn fenced_lock_on_slow_store_is_held_with_one_lease() {
         let [first, second] = slow_clients(&harness).await;
         let guard =
             first.fenced().try_acquire("l", 10 * SECOND, 60 * SECOND).await.unwrap().unwrap();
-        let about = first.clerk.client().query(&Query::About).await.unwrap();
-        assert!(matches!(&about, Answer::About(about) if about.holds.leases == 1), "{about:?}");
+        let info = first.clerk.client().query(&Query::NodeInfo).await.unwrap();
+        assert!(matches!(&info, Answer::NodeInfo(info) if info.usage.leases == 1), "{info:?}");
         let waited = second.fenced().acquire("l", 10 * SECOND, 60 * SECOND).await;
         assert!(matches!(waited, Err(fenced::AcquireError::TimedOut)), "{waited:?}");
         assert!(guard.is_held());
@@ -99,7 +99,7 @@ fn holder_keeps_lock_while_a_hanging_leader_is_replaced() {
         let mut guards = Vec::new();
         // The renewals of the holders begin at different times.
         for number in 1..=8 {
-            let locks = harness.client_with(number, within(30 * SECOND)).fenced();
+            let locks = harness.client_with(number, with_deadline(30 * SECOND)).fenced();
             guards
                 .push(locks.acquire(&number.to_string(), 10 * SECOND, 60 * SECOND).await.unwrap());
             harness.sleep(400 * MS).await;
