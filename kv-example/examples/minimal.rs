@@ -1,19 +1,7 @@
 //! A key/value store. It teaches commands and queries, compare-and-set, limits on input and on the
 //! state, subscriptions, and an HTTP route of your own.
 //!
-//! ```sh
-//! cargo build -p kv-example --example minimal && kv=target/debug/examples/minimal
-//! export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
-//! for id in 1 2 3; do $kv node --auto --id $id --data $(mktemp -d) --http 127.0.0.1:810$id & done
-//! $kv subscribe colour &    # prints each change of the key
-//! $kv propose '{"Put":{"key":"colour","value":"red"}}'
-//! $kv propose '{"CompareAndSet":{"key":"colour","revision":0,"value":"blue"}}'    # a conflict
-//! $kv query colour
-//! curl 127.0.0.1:8102/v1/commands -d '{"Put":{"key":"colour","value":"green"}}'
-//! curl 127.0.0.1:8103/values/colour
-//! $kv propose '{"Delete":{"key":"colour"}}'
-//! kill $(jobs -p)
-//! ```
+//! `kv-example/README.md` lists its dependencies, and shows how to run it.
 
 use std::io::{self, Read};
 use std::process::ExitCode;

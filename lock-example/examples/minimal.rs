@@ -5,17 +5,7 @@
 //! and the others wait. A paused holder may not know that its lease has ended. So it sends its token
 //! with each write to the guarded resource, which refuses a token below the greatest it has seen.
 //!
-//! ```sh
-//! cargo build -p lock-example --example minimal && lock=target/debug/examples/minimal
-//! export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
-//! for id in 1 2 3; do $lock node --auto --id $id --data $(mktemp -d) & done
-//! $lock subscribe '{"Holder":"printer"}' &    # prints the token of each holder
-//! $lock acquire printer --ttl-ms 5000
-//! token=$($lock acquire printer)              # waits until the first lease has expired
-//! $lock propose '{"Renew":{"lock":"printer","token":'$token'}}'
-//! $lock propose '{"Release":{"lock":"printer","token":'$token'}}'
-//! kill $(jobs -p)
-//! ```
+//! `lock-example/README.md` lists its dependencies, and shows how to run it.
 
 use std::io::{self, Read, Write};
 use std::{process::ExitCode, sync::Arc, time::Duration};

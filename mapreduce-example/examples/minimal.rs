@@ -8,6 +8,9 @@
 //! The workers and `count` must see the same files, and the inputs must not change during a job.
 //! The data of a task must fit into memory, and so must the output.
 //!
+//! A copy in your own package needs an empty `src/tests.rs`, `raft-rsm`, `raft-service`, and
+//! `cargo add clap serde serde_json tempfile tokio --features clap/derive,serde/derive,serde/rc`.
+//!
 //! ```sh
 //! cargo build -p mapreduce-example --example minimal && mr=target/debug/examples/minimal
 //! export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103

@@ -125,3 +125,28 @@ fn recovery_wakes_subscriber_of_unchanged_key() {
     store.recovered(&Context { index: LogIndex(100), term: Term(2), time: Duration::ZERO });
     assert!(store.is_ready(&key, LogIndex(9)));
 }
+
+/// Runs the requests of the README's tutorial on one store. The revisions depend on the entries that a
+/// cluster writes for itself, so the comparison ignores all digits.
+#[test]
+fn readme_shows_the_responses_of_the_store() {
+    let readme = include_str!("../../README.md");
+    let (tutorial, _) = readme.split_once("\n## The application").unwrap();
+    let without_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
+    let mut store = Store::default();
+    let mut requests = 0;
+    for (index, (line, shown)) in (1..).zip(tutorial.lines().zip(tutorial.lines().skip(1))) {
+        let Some(line) = line.strip_prefix("$ ") else { continue };
+        let printed = if let Some(key) = line.strip_prefix("store query ") {
+            serde_json::to_string(&store.query(key.to_owned()))
+        } else if let Some(json) = line.split('\'').nth(1) {
+            let command = serde_json::from_str(json).expect(line);
+            serde_json::to_string(&apply(&mut store, (index, 0), command))
+        } else {
+            continue;
+        };
+        assert_eq!(without_digits(&printed.unwrap()), without_digits(shown), "{line}");
+        requests += 1;
+    }
+    assert!(requests > 0);
+}

@@ -166,3 +166,20 @@ fn leases_are_limited_in_number_name_and_time() {
         assert!(locks.admission()(&wrong).is_err(), "{wrong:?}");
     }
 }
+
+#[test]
+fn readme_shows_valid_commands_and_queries() {
+    let readme = include_str!("../../README.md").replace("'$token'", "1");
+    let arguments = |subcommand| {
+        let lines = readme.lines().filter(|line| line.starts_with(subcommand));
+        let arguments = Vec::from_iter(lines.map(|line| line.split('\'').nth(1).unwrap()));
+        assert!(!arguments.is_empty(), "the README lacks `{subcommand}`");
+        arguments
+    };
+    for json in arguments("locks propose") {
+        serde_json::from_str::<Command>(json).expect(json);
+    }
+    for json in arguments("locks subscribe") {
+        serde_json::from_str::<Query>(json).expect(json);
+    }
+}
