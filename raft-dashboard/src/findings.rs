@@ -291,7 +291,7 @@ impl<'e> Judge<'e> {
     /// Returns each impairment of the node once, whether the node itself or its leader reports it.
     fn impairments(&self, id: NodeId) -> Vec<Impairment> {
         let own = self.status(id);
-        // A node lists only its main impairment, and a node of an earlier release lists none.
+        // A node lists only its main impairment.
         let flags = [
             own.is_some_and(|it| it.disk_full).then_some(Impairment::DiskFull),
             own.is_some_and(|it| it.machine_hangs).then_some(Impairment::MachineHangs),

@@ -1,6 +1,7 @@
 //! The commands `propose`, `query` and `subscribe`, which take and print JSON.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -9,7 +10,7 @@ use raft_rsm::{ClientError, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::{ClientArgs, argument_or_stdin};
+use crate::client::ClientArgs;
 use crate::failure::Failure;
 use crate::http::Consistency;
 use crate::output::{print_line, stdout_outcome, write};
@@ -17,6 +18,9 @@ use crate::stdio::tell;
 
 /// The time limit for closing a session. A session that is not closed expires by itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The maximum size of a value on stdin, in bytes.
+const STDIN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachineCommand {
@@ -121,11 +125,23 @@ async fn subscribe<M: StateMachine>(request: Request, count: Option<u64>) -> Res
 }
 
 fn read<T: DeserializeOwned>(argument: Option<OsString>, name: &str) -> Result<T, Failure> {
-    let argument = argument.filter(|argument| argument != "-");
-    let text = argument_or_stdin(argument, name)?;
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
-    let crate::json::Parsed { value, dropped, .. } = crate::json::parse(&with_quotes(text))
-        .map_err(|error| {
+    let text = match argument.filter(|argument| argument != "-") {
+        Some(argument) => crate::text::read(argument.as_encoded_bytes(), u64::MAX),
+        None => {
+            if io::stdin().is_terminal() {
+                tell(&format!("Type the {name}, and end it with Ctrl-D."));
+            }
+            crate::text::read(io::stdin(), STDIN_BYTES_MAX)
+        }
+    };
+    let text =
+        text.map_err(|error| Failure::environment(format!("cannot read the {name}: {error}")))?;
+    if text.is_empty() {
+        let problem = format!("the {name} is missing; give it as an argument or on stdin");
+        return Err(Failure::environment(problem));
+    }
+    let crate::json::Parsed { value, dropped, .. } =
+        crate::json::parse(&with_quotes(text.as_bytes())).map_err(|error| {
             Failure::environment(format!("this is no {name} of the service in JSON: {error}"))
         })?;
     dropped.inspect(|names| {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::Read;
 use std::path::Path;
 
 use clap::{Args, Command};
@@ -12,6 +11,8 @@ use super::sources::{COMMON, ONLY_FLAGS, Scope, is_node, options};
 use crate::NodeArgs;
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// A syntax error shows this much of its line.
+const SHOWN_BYTES_MAX: usize = 80;
 
 /// The keys of a configuration file, indexed by table path and option name.
 #[derive(Debug, Default)]
@@ -31,22 +32,22 @@ pub(super) struct Key {
 
 impl File {
     pub(super) fn read(path: &Path, program: &Command) -> Result<File, String> {
-        let mut text = String::new();
         let name = path.display();
-        let read = std::fs::File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text))
+        let text = crate::text::read_file(path, FILE_BYTES_MAX)
             .map_err(|error| format!("cannot read the options in {name}: {error}"))?;
-        if read as u64 > FILE_BYTES_MAX {
-            return Err(format!("{name} has more than {FILE_BYTES_MAX} bytes; check --config"));
-        }
         let line_ends = Vec::from_iter(text.match_indices('\n').map(|(offset, _)| offset));
-        let place = |offset: usize| {
-            let line = line_ends.partition_point(|end| *end < offset) + 1;
-            format!("{name}, line {line}")
-        };
+        let line_index = |offset: usize| line_ends.partition_point(|end| *end < offset);
+        let place = |offset: usize| format!("{name}, line {}", line_index(offset) + 1);
         let table = DeTable::parse(&text).map_err(|error| {
-            let place = place(error.span().map_or(0, |span| span.start));
-            format!("{place}: {}; expected TOML, such as timeout = \"5s\"", error.message())
+            let offset = error.span().map_or(0, |span| span.start);
+            // The quoted line shows invisible characters, such as a no-break space.
+            let line = text.lines().nth(line_index(offset)).unwrap_or_default();
+            format!(
+                "{}: {} in {:?}; expected TOML, such as timeout = \"5s\"",
+                place(offset),
+                error.message(),
+                &line[..line.floor_char_boundary(SHOWN_BYTES_MAX)]
+            )
         })?;
         let mut file = File::default();
         // A program that runs no node, such as `raftctl`, may be given a node's configuration file. That file

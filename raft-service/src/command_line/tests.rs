@@ -10,7 +10,11 @@ fn program() -> Command {
 }
 
 /// Returns the command line with the values of the variables and the file.
-fn completed(line: &str, variables: &[(&str, &str)], file: &str) -> Result<String, String> {
+fn completed(
+    line: &str,
+    variables: &[(&str, &str)],
+    file: impl AsRef<[u8]>,
+) -> Result<String, String> {
     completed_by(&program(), line, variables, file)
 }
 
@@ -18,7 +22,7 @@ fn completed_by(
     program: &Command,
     line: &str,
     variables: &[(&str, &str)],
-    file: &str,
+    file: impl AsRef<[u8]>,
 ) -> Result<String, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("p.toml");
@@ -62,6 +66,21 @@ fn flag_beats_variable_which_beats_file() {
     let variables = [("RAFT_CLUSTER", ""), ("RAFT_TIMEOUT", "2s"), ("RAFT_MEMBERS_JSON", "false")];
     assert_eq!(members("members", &variables), "members --cluster=a:1,b:2 --timeout=2s");
     assert_eq!(members("members --timeout 3", &variables), "members --cluster=a:1,b:2 --timeout 3");
+}
+
+#[test]
+fn file_is_read_as_its_mark_says() {
+    for file in crate::text::with_marks("data = 'Büro'") {
+        assert_eq!(completed("node", &[], file).unwrap(), "node --data=Büro");
+    }
+    let error = completed("node", &[], b"data = 'B\xFCro'").unwrap_err();
+    assert!(error.contains("p.toml: byte 9 is not valid UTF-8"), "{error}");
+}
+
+#[test]
+fn syntax_error_shows_invisible_characters() {
+    let error = completed("node", &[], "id = 1\ndata =\u{a0}'d'").unwrap_err();
+    assert!(error.contains("line 2") && error.contains(r"data =\u{a0}"), "{error}");
 }
 
 #[test]

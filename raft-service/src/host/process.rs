@@ -16,7 +16,6 @@ use crate::NodeArgs;
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::http::{Server, Serving};
-use crate::node::args::WITNESS;
 use crate::node::process::{NodeProcess, warn_of_plain_http};
 use crate::node::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
 use crate::node::systemd::notify;
@@ -29,7 +28,7 @@ const ONLY_FOR_NODES: [(&[&str], &str); 6] = [
     (&["auto", "init", "join", "rejoin"], "each start has the same command"),
     (&["advertise"], "the others reach a host at its address in --cluster"),
     (&["accept_change"], "it does not compare its program with the previous one"),
-    (&[WITNESS], "each of its replicas has a state"),
+    (&["witness"], "each of its replicas has a state"),
     (&["priority"], "hosts share the leaders evenly"),
     (&["idempotency_key_age", "idempotency_keys_max"], "a host takes no commands over HTTP"),
 ];
@@ -149,7 +148,7 @@ fn refuse_options_of_nodes(matches: &ArgMatches) -> Result<(), Failure> {
         |id: &&&str| matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
     for (ids, reason) in ONLY_FOR_NODES {
         if let Some(id) = ids.iter().find(is_given) {
-            let option = if *id == WITNESS { "witness".to_owned() } else { id.replace('_', "-") };
+            let option = id.replace('_', "-");
             let text = format!("a host does not take --{option}, because {reason}; leave it out");
             return Err(Failure::environment(text));
         }

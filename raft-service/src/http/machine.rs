@@ -97,10 +97,9 @@ pub(super) async fn query_of<Q: DeserializeOwned>(
 }
 
 /// The consistency of a read, as it is written on the command line and in URLs.
-#[doc(hidden)]
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub enum Consistency {
+pub(crate) enum Consistency {
     #[default]
     Linearizable,
     Lease,

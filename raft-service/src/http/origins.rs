@@ -20,13 +20,13 @@ use axum::http::header::{
 };
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use raft_rsm::host_in;
 use tower_http::cors::CorsLayer;
 
 use super::error::HttpError;
 use super::events::LAST_EVENT_ID;
 use super::guard::Rule;
 use super::head::IDEMPOTENCY_KEY;
-use crate::addresses::host_of;
 
 /// How long a browser may remember the answer to a preflight request.
 const PREFLIGHT_AGE_MAX: Duration = Duration::from_secs(600);
@@ -89,10 +89,10 @@ impl Origins {
         let host = text(HOST).unwrap_or_default();
         // With TLS, the browser has already checked the host name against the node's certificate.
         let needs_name = self.checks_all_clients || (is_browser && !is_tls);
-        if needs_name && rule != Rule::Probe && !self.knows(host_of(host)) {
+        if needs_name && rule != Rule::Probe && !self.knows(host_in(host)) {
             let message = format!(
                 "this node does not have the name {:?}: see its option --http-host",
-                host_of(host)
+                host_in(host)
             );
             return Err(HttpError::new(StatusCode::FORBIDDEN, "unknown-host", message));
         }
@@ -127,7 +127,7 @@ impl Origins {
         let of_pages = self
             .allowed
             .iter()
-            .filter_map(|origin| Some(host_of(origin.0.to_str().ok()?.split_once("://")?.1)));
+            .filter_map(|origin| Some(host_in(origin.0.to_str().ok()?.split_once("://")?.1)));
         let mut names = self.hosts.iter().map(String::as_str).chain(of_pages).chain(["localhost"]);
         host.parse::<IpAddr>().is_ok() || names.any(|name| name.eq_ignore_ascii_case(host))
     }

@@ -5,18 +5,21 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use raft_rsm::Principal;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 
+use crate::text;
+
 /// The maximum size of the file. It suffices for about 10,000 tokens.
-const FILE_BYTES_MAX: usize = 1 << 20;
+const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The interval at which the file is read. A change takes effect only when two reads in a row
 /// return the same content, so that a half-written file is never used.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,30 +55,24 @@ pub(crate) fn add(path: &Path, owner: &Principal, prefix: &str) -> Result<String
     read_valid(path)?;
     let random = generate::<[u8; 32]>(&SystemRandom::new())
         .map_err(|_| "the system provides no random numbers")?;
-    let token = format!("{prefix}_{}", hex(&random.expose()));
+    let token = format!("{prefix}_{}", HEXLOWER.encode(&random.expose()));
     let open_line = if read(path)?.ends_with(|last| last != '\n') { "\n" } else { "" };
     let line = format!("{open_line}{} {} sha256:{}\n", owner.access, owner.name, hash(&token));
+    let line = text::encode_for(path, &line).map_err(failed)?;
     // Nodes reject all tokens of a file that exceeds `FILE_BYTES_MAX`, so do not let the file grow beyond
     // that size.
-    if file.metadata().map_err(failed)?.len() + line.len() as u64 > FILE_BYTES_MAX as u64 {
+    if file.metadata().map_err(failed)?.len() + line.len() as u64 > FILE_BYTES_MAX {
         let path = path.display();
         return Err(format!(
             "{path} would have more than {FILE_BYTES_MAX} bytes; delete old lines"
         ));
     }
-    file.write_all(line.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
+    file.write_all(&line).and_then(|()| file.sync_all()).map_err(failed)?;
     Ok(token)
 }
 
-pub(super) fn hash(token: &str) -> String {
-    hex(digest(&SHA256, token.as_bytes()).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let mut text = String::with_capacity(2 * bytes.len());
-    text.extend(digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])));
-    text
+pub(crate) fn hash(token: &str) -> String {
+    HEXLOWER.encode(digest(&SHA256, token.as_bytes()).as_ref())
 }
 
 /// Reloads the file after each change. If the changed file has invalid lines, its valid lines still replace
@@ -108,17 +105,12 @@ fn read_valid(path: &Path) -> Result<Owners, String> {
     error.map_or(Ok(owners), Err)
 }
 
-fn read(path: &Path) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    match File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
-    {
-        Ok(0..=FILE_BYTES_MAX) => Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "")),
-        Ok(_) => Err(format!("{} has more than {FILE_BYTES_MAX} bytes", path.display())),
-        Err(error) => {
-            Err(format!("{}: {error}; the command `token` creates this file", path.display()))
-        }
-    }
+pub(crate) fn read(path: &Path) -> Result<String, String> {
+    text::read_file(path, FILE_BYTES_MAX).map_err(|error| {
+        let is_missing = error.kind() == io::ErrorKind::NotFound;
+        let advice = if is_missing { "; the command `token` creates this file" } else { "" };
+        format!("{}: {error}{advice}", path.display())
+    })
 }
 
 /// Returns the tokens of the valid lines, and an error for the first invalid line. The error does
@@ -137,7 +129,7 @@ fn parse(path: &Path, text: &str) -> (Owners, Option<String>) {
             owners.insert(hash.to_ascii_lowercase(), Principal::new(name, role));
         } else if !words.is_empty() && error.is_none() {
             error = Some(format!(
-                "{}, line {number}: expected ROLE NAME sha256:HASH in UTF-8, as the command `token` writes it",
+                "{}, line {number}: expected ROLE NAME sha256:HASH, as the command `token` writes it",
                 path.display()
             ));
         }
@@ -148,7 +140,7 @@ fn parse(path: &Path, text: &str) -> (Owners, Option<String>) {
 #[test]
 fn token_is_not_added_to_a_full_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "#".repeat(FILE_BYTES_MAX - 10)).unwrap();
+    std::fs::write(&file, "#".repeat(usize::try_from(FILE_BYTES_MAX).unwrap() - 10)).unwrap();
     let error = add(file.path(), &Principal::new("bob", raft_rsm::Access::Read), "t").unwrap_err();
     assert!(error.contains("would have more than"), "{error}");
     read_valid(file.path()).unwrap();
@@ -157,14 +149,16 @@ fn token_is_not_added_to_a_full_file() {
 #[test]
 fn edited_file_keeps_its_tokens() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let text =
-        format!("\u{feff}# team\r\n\r\n read\tbob  sha256:{} # laptop", hash("old").to_uppercase());
-    std::fs::write(&file, text).unwrap();
+    let text = format!("# team\r\n\r\n read\tbob  sha256:{} # laptop", hash("old").to_uppercase());
     let alice = Principal::new("alice", raft_rsm::Access::Write);
-    let token = add(file.path(), &alice, "t").unwrap();
-    let tokens = Tokens::open(file.path().to_owned()).unwrap();
-    assert_eq!(tokens.owner(&hash("old")).unwrap().name, "bob");
-    assert_eq!(tokens.owner(&hash(&token)), Some(alice));
+    let mut token = String::new();
+    for bytes in text::with_marks(&text) {
+        std::fs::write(&file, bytes).unwrap();
+        token = add(file.path(), &alice, "t").unwrap();
+        let tokens = Tokens::open(file.path().to_owned()).unwrap();
+        assert_eq!(tokens.owner(&hash("old")).unwrap().name, "bob");
+        assert_eq!(tokens.owner(&hash(&token)).as_ref(), Some(&alice));
+    }
 
     std::fs::write(&file, format!("\nwrite alice {token}")).unwrap();
     let error = Tokens::open(file.path().to_owned()).unwrap_err();

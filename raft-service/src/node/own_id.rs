@@ -11,9 +11,7 @@ pub(super) const PLACEHOLDER: &str = "{id}";
 /// Returns this machine's host names: the value of `HOSTNAME`, and the name that the operating system
 /// reports.
 pub(crate) fn host_names() -> Vec<String> {
-    let of_system = std::fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(|| {
-        String::from_utf8(std::process::Command::new("hostname").output().ok()?.stdout).ok()
-    });
+    let of_system = gethostname::gethostname().into_string();
     let names = std::env::var("HOSTNAME").into_iter().chain(of_system);
     names.map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
 }

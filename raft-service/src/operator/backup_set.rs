@@ -22,6 +22,8 @@ pub(crate) const NO_UNTIL: &str =
 
 pub(super) const INDEX: &str = "groups";
 const DESTROYED: &str = "destroyed";
+/// The maximum size of a list of groups. It suffices for 50 million ids.
+const LIST_BYTES_MAX: u64 = 1 << 30;
 /// The backup of a single node locks a file of the same name, so it cannot run in the directory either.
 pub(super) const LOCK: &str = "lock";
 
@@ -152,14 +154,14 @@ impl BackupSet {
 
     fn read_ids(&self, name: &str) -> Result<Vec<GroupId>, Failure> {
         let path = self.dir.join(name);
-        let text = std::fs::read_to_string(&path).map_err(|error| {
+        let text = crate::text::read_file(&path, LIST_BYTES_MAX).map_err(|error| {
             Failure::environment(format!(
                 "cannot read {}: {error}; check --from, and that its backup has succeeded; to restore a part, \
                  name the groups instead of --all",
                 path.display()
             ))
         })?;
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let lines = text.lines().map(str::trim);
         let parse = |line: &str| {
             let wrong = || format!("{} has {line:?}, which is no id of a group", path.display());
             line.parse().map(GroupId).map_err(|_| Failure::environment(wrong()))
@@ -208,6 +210,8 @@ fn set_is_complete_only_with_its_index() {
     assert_eq!(set.destroyed().unwrap(), [GroupId(8)]);
     assert!(set.refuse_other_files().is_err());
     assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
-    std::fs::write(dir.path().join(INDEX), "\u{feff}7\r\n\r\n9").unwrap();
-    assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
+    for bytes in crate::text::with_marks("7\r\n\r\n9") {
+        std::fs::write(dir.path().join(INDEX), bytes).unwrap();
+        assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
+    }
 }

@@ -1,7 +1,7 @@
 //! The lines of `inspect --entries`.
 
 use std::ops::RangeInclusive;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -88,15 +88,11 @@ fn entry_line(entry: &Entry, form: &Lines<'_>) -> String {
 
 /// Formats a date as in RFC 3339.
 fn in_utc(date: SystemTime) -> Option<String> {
-    let since_1970 = date.duration_since(UNIX_EPOCH).ok()?;
-    // The calendar of the certificates saves a dependency.
-    let date = rcgen::date_time_ymd(1970, 1, 1).checked_add(since_1970.try_into().ok()?)?;
-    let (hour, minute, second, milli) = date.to_hms_milli();
-    Some(format!("{}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", date.date()))
+    Some(format!("{:.3}", jiff::Timestamp::try_from(date).ok()?))
 }
 
 #[test]
 fn date_is_shown_in_utc() {
-    let date = UNIX_EPOCH + std::time::Duration::from_millis(1_709_168_523_004);
+    let date = SystemTime::UNIX_EPOCH + std::time::Duration::from_millis(1_709_168_523_004);
     assert_eq!(in_utc(date).unwrap(), "2024-02-29T01:02:03.004Z");
 }

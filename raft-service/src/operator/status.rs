@@ -99,7 +99,7 @@ async fn look(nodes: &SurveyArgs) -> Result<Survey, Failure> {
 
 /// Looks again until each voter has applied what was committed at the first look, and has compared its responses to
 /// these entries. Under load, one look cannot tell a healthy follower from one that is far behind. And a node that
-/// has just restarted, or that runs an earlier release, may not report that it lags.
+/// has just restarted may not report that it lags.
 async fn look_until_applied(nodes: &SurveyArgs, mut survey: Survey) -> Result<Survey, Failure> {
     let earlier = survey.statuses.values().flatten().max_by_key(|it| it.commit).cloned();
     let begun = Instant::now();

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raft_rsm::{Access, Principal};
-use ring::digest::{SHA256, digest};
 use serde_json::json;
 
 use crate::command_line::named;
@@ -55,10 +54,9 @@ pub(super) fn token(args: &TokenArgs, prefix: &str) -> Result<(), Failure> {
 /// Another program may have replaced the file while the token was written to the old one.
 fn read_back(file: &Path, token: &str) -> Result<(), String> {
     let path = file.display();
-    let bytes = std::fs::read(file).map_err(|error| format!("cannot read {path} back: {error}"))?;
-    let hash = digest(&SHA256, token.as_bytes());
-    let digits = Vec::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}")));
-    match String::from_utf8_lossy(&bytes).contains(&format!(" sha256:{}", digits.concat())) {
+    let text =
+        tokens::read(file).map_err(|error| format!("cannot read the token back: {error}"))?;
+    match text.contains(&format!(" sha256:{}", tokens::hash(token))) {
         true => Ok(()),
         false => {
             Err(format!("{path} lacks the new token; check that no other program writes this file"))

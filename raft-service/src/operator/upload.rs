@@ -155,7 +155,7 @@ impl Upload<'_> {
     }
 
     /// Deletes `keys` in reverse order, unless the store holds `last`, the item that marks a backup as
-    /// complete. That backup may be usable, and may even come from an earlier release, which ignores claims.
+    /// complete. That backup may be usable.
     async fn delete_unless_complete(&self, keys: &[Key], last: &Item) -> Outcome<()> {
         let mut is_complete = false;
         clean_up(self.store.head(&last.key).map_ok(|_| is_complete = true)).await?;

@@ -135,9 +135,9 @@ fn client_commands_take_and_print_json() {
     let mut site = ProcessCluster::with_directories(1);
     site.launch_ready(&[1], "--auto");
     let client = |line| site.service(&format!("{line} --cluster {}", site.address(1)));
-    let output_for = |line, stdin: &str| {
+    let output_for = |line, stdin: &[u8]| {
         let process = Process::spawn(client(line).stdin(Stdio::piped()).stdout(Stdio::piped()));
-        process.write(stdin.as_bytes()).unwrap();
+        process.write(stdin).unwrap();
         end(process).text().to_owned()
     };
     let subscriber = Process::start(&mut client("subscribe Total --count 2"));
@@ -147,9 +147,10 @@ fn client_commands_take_and_print_json() {
     }
     assert_eq!(end(subscriber).ok().text(), "0\n-5\n");
     client("propose 6 --idempotency-key k").fails(1, "another command");
-    assert_eq!(output_for("propose", "\u{feff}7\n"), "2\n");
+    assert_eq!(output_for("propose", "\u{feff}7\n".as_bytes()), "2\n");
     assert_eq!(client("increment").json(), 3);
-    assert_eq!(output_for("query -", "Total\n"), "3\n");
+    assert_eq!(output_for("query -", b"Total\n"), "3\n");
+    assert_eq!(output_for("propose", b"\xFF\xFE0\0\r\0\n\0"), "3\n");
     client("propose").fails(2, "the command is missing");
     let refused = client("transfer --to 9").fails(1, "node 9: no suitable voter");
     assert!(refused.stderr.contains("in force are voter 1"));

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use data_encoding::HEXLOWER;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
@@ -15,7 +16,11 @@ use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::CertificateRevocationListDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
+use crate::client::read_pem;
+use crate::text;
+
 const STATE: &str = "authority.json";
+const STATE_BYTES_MAX: u64 = 256 << 20;
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(20 * 365 * 86_400);
 /// A certificate becomes valid this long before its creation, so that machines whose clocks are
 /// behind accept it.
@@ -66,8 +71,7 @@ pub(super) enum State {
 impl Authority {
     pub(super) fn new(cluster: String) -> Result<Authority, String> {
         let key = new_key().map_err(cannot_sign)?;
-        let id: String =
-            key.public_key_raw().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let id = HEXLOWER.encode(key.public_key_raw().last_chunk().unwrap_or(&[0; 4]));
         let subject = format!("{cluster} CA {id}");
         let certificate = of_authority(&subject).self_signed(&key).map_err(cannot_sign)?.pem();
         Ok(Authority {
@@ -84,7 +88,8 @@ impl Authority {
     /// Reads the authority in the folder `out`. Returns `None` if the folder has none yet.
     pub(super) fn open(out: &Path) -> Result<Option<Authority>, String> {
         let path = out.join(STATE);
-        match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        let text = text::read_file(&path, STATE_BYTES_MAX);
+        match text.and_then(|text| Ok(serde_json::from_str(&text)?)) {
             Ok(authority) => Ok(Some(authority)),
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound && !out.join("ca.crt").exists() =>
@@ -172,8 +177,14 @@ impl Authority {
             };
             if !owner.is_revoked && !self.revoked.is_empty() {
                 let path = dir.join("ca.crl");
-                let lists = revocations.clone() + &lists_of_others(&path, &self.subject);
-                files.push((path, lists));
+                let others = lists_of_others(&path, &self.subject).map_err(|error| {
+                    format!(
+                        "nothing was changed, because {} cannot be read: {error}; it may have lists of other \
+                         authorities, so repair it, or delete it if it has none",
+                        path.display()
+                    )
+                })?;
+                files.push((path, revocations.clone() + &others));
             }
             folders.push(Folder { name: folder.clone(), dir, uri: owner.uri.clone(), state });
         }
@@ -245,17 +256,27 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
 }
 
 /// Reads a file of revocation lists. Returns the lists of all authorities other than `subject`.
-fn lists_of_others(path: &Path, subject: &str) -> String {
-    let is_of_other = |pem: &&str| {
-        CertificateRevocationListDer::from_pem_slice(pem.as_bytes())
-            .is_ok_and(|list| !list.windows(subject.len()).any(|name| name == subject.as_bytes()))
-    };
-    let text = fs::read_to_string(path).unwrap_or_default().replace('\u{feff}', "");
-    text.split_inclusive("-----END X509 CRL-----")
-        .map(str::trim)
-        .filter(is_of_other)
-        .flat_map(|pem| [pem, "\n"])
-        .collect()
+///
+/// Only a missing or empty file has no lists. The caller replaces the file, so a list that is overlooked here
+/// would be lost, and its certificates would be valid again.
+fn lists_of_others(path: &Path, subject: &str) -> io::Result<String> {
+    if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        return Ok(String::new());
+    }
+    let text = read_pem(path)?;
+    let mut others = String::new();
+    for (number, pem) in text.trim().split_inclusive("-----END X509 CRL-----").enumerate() {
+        let is_final_comment = number > 0 && !pem.contains("-----");
+        if is_final_comment {
+            break;
+        }
+        let list = CertificateRevocationListDer::from_pem_slice(pem.as_bytes())
+            .map_err(|_| io::Error::other("expected revocation lists in PEM form"))?;
+        if !list.windows(subject.len()).any(|name| name == subject.as_bytes()) {
+            others.extend([pem.trim(), "\n"]);
+        }
+    }
+    Ok(others)
 }
 
 fn of_authority(subject: &str) -> CertificateParams {
@@ -302,4 +323,68 @@ fn replace(path: &Path, text: &str) -> Result<(), String> {
         Ok(())
     };
     write().map_err(|error| format!("cannot write {}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates an authority that revokes one client. Returns it with the path of another client's `ca.crl`.
+    fn revoking(out: &Path) -> (Authority, PathBuf) {
+        let mut authority = Authority::new("c".to_owned()).unwrap();
+        for name in ["read", "write"] {
+            authority.enrol(out, name, name, BTreeSet::new()).unwrap();
+        }
+        authority.write(out, BACKDATED, false).unwrap();
+        authority.revoke("read").unwrap();
+        (authority, out.join("write/ca.crl"))
+    }
+
+    fn list_of_another() -> String {
+        let out = tempfile::tempdir().unwrap();
+        let (mut authority, path) = revoking(out.path());
+        authority.write(out.path(), BACKDATED, false).unwrap();
+        fs::read_to_string(path).unwrap()
+    }
+
+    #[test]
+    fn list_of_another_authority_is_kept_in_each_form() {
+        let list = list_of_another();
+        let out = tempfile::tempdir().unwrap();
+        let (mut authority, path) = revoking(out.path());
+        for bytes in text::with_marks(&(list.replace('\n', "\r\n  ") + "a comment")) {
+            fs::write(&path, bytes).unwrap();
+            authority.write(out.path(), BACKDATED, false).unwrap();
+            assert!(fs::read_to_string(&path).unwrap().ends_with(&list));
+        }
+    }
+
+    #[test]
+    fn unreadable_lists_are_not_replaced() {
+        let list = list_of_another();
+        let out = tempfile::tempdir().unwrap();
+        let (mut authority, path) = revoking(out.path());
+        let state = fs::read(out.path().join(STATE)).unwrap();
+        let mut assert_refused = || {
+            let error = authority.write(out.path(), BACKDATED, false).err().unwrap();
+            assert!(error.contains("ca.crl cannot be read"), "{error}");
+            assert_eq!(fs::read(out.path().join(STATE)).unwrap(), state);
+        };
+        let latin = [b"# M\xFCller\n", list.as_bytes()].concat();
+        let truncated = list.clone() + &list[..100];
+        for bytes in [&latin[..], truncated.as_bytes(), b"garbage", b"\x30\x82\x01\0"] {
+            fs::write(&path, bytes).unwrap();
+            assert_refused();
+            assert_eq!(fs::read(&path).unwrap(), bytes);
+        }
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert_refused();
+        #[cfg(unix)]
+        {
+            fs::remove_dir(&path).unwrap();
+            std::os::unix::fs::symlink("missing", &path).unwrap();
+            assert_refused();
+        }
+    }
 }

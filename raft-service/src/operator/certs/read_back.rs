@@ -3,10 +3,9 @@
 use std::path::Path;
 
 use raft_rsm::transport::Tls;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 use super::authority::{Folder, State};
+use crate::client::read_chain;
 
 /// Returns why the owner of the folder cannot connect with it. `is_wanted` says whether the command line asks
 /// for this folder. Any other folder may well be revoked, or have been moved to the machine of its owner.
@@ -28,7 +27,16 @@ pub(super) fn problem(folder: &Folder, is_wanted: bool) -> Option<String> {
 
 fn verify(dir: &Path) -> Result<(), String> {
     let tls = Tls::open(dir).map_err(|error| error.to_string())?;
-    let chain = CertificateDer::pem_file_iter(dir.join("tls.crt")).into_iter().flatten();
-    let chain: Vec<_> = chain.map_while(Result::ok).collect();
-    tls.authenticate(&chain).map(drop).map_err(|error| error.to_string())
+    tls.authenticate(&read_chain(dir)?).map(drop).map_err(|error| error.to_string())
+}
+
+#[test]
+fn certificate_with_a_byte_order_mark_works() {
+    let out = tempfile::tempdir().unwrap();
+    let mut authority = super::Authority::new("c".to_owned()).unwrap();
+    authority.enrol(out.path(), "read", "read", [].into()).unwrap();
+    authority.write(out.path(), std::time::Duration::from_secs(86_400), false).unwrap();
+    let path = out.path().join("read/tls.crt");
+    std::fs::write(&path, format!("\u{feff}{}", std::fs::read_to_string(&path).unwrap())).unwrap();
+    assert_eq!(verify(&out.path().join("read")), Ok(()));
 }

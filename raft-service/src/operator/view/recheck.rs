@@ -68,7 +68,7 @@ pub(crate) fn confirmed_leader(statuses: &Statuses) -> Option<&Status> {
 }
 
 /// Returns the status of a leader that has lately heard from a majority of the voters, by its own account. One such
-/// status proves little, because releases up to 0.1.3 report no silent voters.
+/// status proves little, because a leader that is cut off reports silent voters only after a while.
 pub(crate) fn leader_in_contact(statuses: &Statuses) -> Option<&Status> {
     let leader = freshest(statuses).filter(|it| it.role == Role::Leader)?;
     let may_follow = |voter: &&Member| match statuses.get(&voter.id) {

@@ -106,6 +106,11 @@ fn error_names_the_unusable_file() {
         ("ca.crl", Some(Vec::new()), "PEM"),
         ("ca.crl", Some(list.repeat(2)), "two lists"),
         ("ca.crl", Some(vec![0x30, 0x82]), "PEM"),
+        (
+            "ca.crl",
+            Some([list.clone(), list.iter().flat_map(|it| [*it, 0]).collect()].concat()),
+            "UTF-8",
+        ),
     ]
     .into_iter()
     .enumerate()
