@@ -13,15 +13,15 @@ use std::time::Duration;
 use clap::builder::ArgPredicate;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use raft_rsm::Addresses;
-use raft_service::units::{duration, size};
-use raft_service::{ClientArgs, NodeArgs, OperatorCommand};
+use raft_service::units::{positive_size, seconds, size};
+use raft_service::{ClientArgs, Failure, NodeArgs, OperatorCommand};
 
+use crate::blocking::spawn_blocking;
+use crate::client::{TIMEOUT, worker_client};
 use crate::coordinator::{Clerk, Coordinator};
 use crate::dashboard::Server;
 use crate::data::TextOptions;
-use crate::failure::Failure;
 use crate::generate::generate;
-use crate::ground::{TIMEOUT, beside, worker_client_of};
 use crate::job::Registry;
 use crate::process::{self, log_to_stderr};
 use crate::worker::{Ended, HANG_MAX};
@@ -356,7 +356,7 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
         Action::Generate(args) => {
             let GenerateArgs { dir, files, bytes, seed, json } = args;
             let place = dir.display().to_string();
-            let generated = beside(move || generate(&dir, files, bytes, seed)).await?;
+            let generated = spawn_blocking(move || generate(&dir, files, bytes, seed)).await?;
             let paths = generated.map_err(|error| {
                 Failure::environment(format!("cannot write to {place}: {error}"))
             })?;
@@ -376,8 +376,8 @@ async fn work(args: WorkerArgs, registry: Registry) -> Result<(), Failure> {
         args;
     let slots = slots.unwrap_or_else(cores);
     let hang_max = Duration::from_secs(seconds);
-    let coordinator = worker_client_of(cluster, timeout.unwrap_or(TIMEOUT));
-    match process::work_for(coordinator, slots, hang_max, registry, with_parent, json).await? {
+    let coordinator = worker_client(cluster, timeout.unwrap_or(TIMEOUT));
+    match process::work(coordinator, slots, hang_max, registry, with_parent, json).await? {
         Ended::AllDone if with_parent => std::process::exit(process::ALL_IS_DONE.into()),
         Ended::AllDone | Ended::Stopped => Ok(()),
         Ended::Hung(id) => {
@@ -407,7 +407,7 @@ async fn run_here(args: RunArgs, registry: Registry) -> Result<(), Failure> {
         coordinators,
         registry,
     };
-    let report = run::run_with_page(options, server).await?;
+    let report = run::run(options, server).await?;
     let text = if json { report.json().to_string() } else { report.to_string() };
     print_line(&text).map_err(|failure| failure.after("the job is done"))
 }
@@ -451,20 +451,6 @@ fn slots(text: &str) -> Result<u32, String> {
         Ok(slots) if (1..=SLOTS_POSSIBLE).contains(&slots) => Ok(slots),
         Ok(_) | Err(_) => Err(format!("expected a number from 1 to {SLOTS_POSSIBLE}")),
     }
-}
-
-/// Parses a size of at least one byte.
-fn positive_size(text: &str) -> Result<u64, String> {
-    Some(size(text)?).filter(|bytes| *bytes > 0).ok_or_else(|| "expected at least 1".to_owned())
-}
-
-/// Parses a time limit. A number without a unit means seconds.
-fn seconds(text: &str) -> Result<Duration, String> {
-    let is_possible = |time: &Duration| !time.is_zero() && *time <= Duration::from_secs(24 * 3600);
-    duration(text).ok().filter(is_possible).ok_or_else(|| {
-        "expected a number of seconds or a time such as 500ms or 2m, above 0 and up to 24h"
-            .to_owned()
-    })
 }
 
 fn whole_seconds(text: &str) -> Result<u64, String> {

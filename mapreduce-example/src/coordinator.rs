@@ -46,17 +46,17 @@
 //! runs again only if its output is lost.
 //!
 //! A failed task goes to another worker if possible. The worker that failed gets the task again only after
-//! a delay, the *backoff*. The backoff is [`limits::FAILED_REST_MAX`] if another worker is *busy*, which
-//! means that it runs an attempt. Otherwise the backoff is only [`limits::FAILED_REST`]. The coordinator
+//! a delay, the *backoff*. The backoff is `limits::BACKOFF_MAX` if another worker is *busy*, which
+//! means that it runs an attempt. Otherwise the backoff is only `limits::BACKOFF`. The coordinator
 //! does not wait for idle workers to take the task, because they may have exited unnoticed.
 //!
 //! A worker whose attempt fails may be broken, and is called a *suspect*. It stays a suspect until it
-//! finishes a task, or until [`limits::SUSPECTED_FOR`] has passed since its last failure. Two rules apply
+//! finishes a task, or until `limits::SUSPECTED_FOR` has passed since its last failure. Two rules apply
 //! to suspects, as long as at least one busy worker is not a suspect:
 //!
 //! - Further failures of a suspect do not count against the job. So broken workers cannot make a
 //!   job fail, as long as there are fewer of them than the `failures_max` of the job.
-//! - For [`limits::FAILED_REST_MAX`] after its last failure, a suspect gets only tasks that have
+//! - For `limits::BACKOFF_MAX` after its last failure, a suspect gets only tasks that have
 //!   not failed recently.
 //!
 //! If a job itself always fails, all of its workers become suspects. From then on all failures
@@ -65,7 +65,7 @@
 //! When a worker cannot read the output of a map task, the map task does not run again at once: the
 //! worker itself may be broken. The map task runs again when a second worker reports a loss, when
 //! no other worker is busy, or when no reduce attempt has managed to read all map outputs for
-//! [`limits::FAILED_REST_MAX`].
+//! `limits::BACKOFF_MAX`.
 //!
 //! A worker is allowed to continue its attempt after the lease has expired, unless the coordinator has
 //! given the task to another worker in the meantime.
@@ -78,7 +78,7 @@ mod clerk;
 mod command;
 mod image;
 mod job;
-pub mod limits;
+pub(crate) mod limits;
 mod median;
 mod offers;
 mod state;

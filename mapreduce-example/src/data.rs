@@ -15,8 +15,9 @@
 //! | `data/lines.rs` | reading the lines of a part of a file, in bounded pieces |
 //! | `data/whole.rs` | reading a whole file, which may be compressed or in UTF-16 |
 //! | `data/compression.rs` | decompressing gzip, bzip2 and zstd |
-//! | `data/charset.rs` | converting lines that are not UTF-8 |
-//! | `data/guess.rs`, `data/text_options.rs` | guessing the encoding and the line ends of a text; the options that override the guess |
+//! | `data/charset.rs` | converting text to UTF-8, and checking it |
+//! | `data/signature.rs` | refusing archives and documents |
+//! | `data/text_options.rs` | the options that name the encoding and the line ends of a text |
 //! | `data/encode.rs` | the encoding of keys and values |
 //! | `data/run.rs` | the format of a sorted run, which a map task writes and reduce tasks read |
 //! | `data/catalogues.rs` | a cache of the positions of the partitions in the runs |
@@ -38,7 +39,6 @@ mod charset;
 mod compression;
 mod encode;
 mod format;
-mod guess;
 mod inputs;
 mod layout;
 mod lines;
@@ -52,13 +52,14 @@ mod reader;
 mod run;
 mod sample;
 mod shares;
+mod signature;
 mod stamp;
 mod text_options;
 mod wait;
 mod whole;
 
 pub(crate) use catalogues::{Catalogues, MapOutput};
-pub(crate) use charset::utf8_parts;
+pub(crate) use charset::between_marks;
 pub(crate) use encode::{
     COMBINED_BYTES_MAX, ENCODED_BYTES_MAX, encoded_bytes, long_key, stable_hash,
 };
@@ -66,7 +67,7 @@ pub(crate) use format::format_key;
 pub(crate) use inputs::stamped_splits;
 pub use inputs::{InputError, SPLIT_BYTES_MAX, SPLITS_MAX, splits};
 pub(crate) use layout::Layout;
-pub(crate) use lines::{Pieces, without_end_mark};
+pub(crate) use lines::Pieces;
 pub use location::{DataError, Location, Stores};
 pub(crate) use merge::{Merge, Source};
 pub(crate) use object::ObjectWriter;

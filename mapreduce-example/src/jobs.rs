@@ -2,19 +2,19 @@
 //!
 //! | file | result |
 //! |---|---|
-//! | [`word_count`] | the number of occurrences of each word |
-//! | [`inverted_index`] | the inputs that contain each word |
-//! | [`grep`] | the lines that match a regular expression |
-//! | [`top_n`] | the most frequent words |
-//! | [`sort`] | all lines in order |
+//! | `jobs/word_count.rs` | the number of occurrences of each word |
+//! | `jobs/inverted_index.rs` | the inputs that contain each word |
+//! | `jobs/grep.rs` | the lines that match a regular expression |
+//! | `jobs/top_n.rs` | the most frequent words |
+//! | `jobs/sort.rs` | all lines in order |
 //!
 //! `jobs/words.rs` splits text into words.
 
-pub mod grep;
-pub mod inverted_index;
-pub mod sort;
-pub mod top_n;
-pub mod word_count;
+mod grep;
+mod inverted_index;
+mod sort;
+mod top_n;
+mod word_count;
 mod words;
 
 pub use words::words;

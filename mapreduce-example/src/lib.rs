@@ -11,35 +11,31 @@
 //! | [`data`] | inputs, sorted runs between map and reduce, and results, in a local folder or an object store |
 //! | [`execute`] | runs one attempt at a task |
 //! | [`sequential`] | runs a whole job in memory, as the reference for the distributed results |
-//! | `generate` | generates test text from a seed |
+//! | [`generate`] | generates test text from a seed |
 //! | [`run`] | runs a job on this machine, with coordinator nodes and workers as child processes |
-//! | [`process`] | the long-running processes: a coordinator node and a worker |
+//! | `process` | the long-running processes: a coordinator node and a worker |
 //! | [`cli`] | the command line |
 //! | `progress` | shows the progress of a job on the terminal |
 //! | `dashboard` | shows the jobs on a live web page |
-//! | [`ground`] | creates clients, and runs blocking work outside the tokio runtime |
-//! | [`stdio`] | writes lines to stdout and stderr without ever waiting |
-//! | [`failure`] | the error of a command: one line on stderr and an exit code |
-//! | [`swarm`] | simulated clusters and workers with injected faults |
+//! | [`client`] | creates clients of the coordinator |
+//! | `blocking` | runs blocking work outside the tokio runtime |
+//! | `swarm` | simulated clusters and workers with injected faults, with the feature `swarm` |
 //!
 //! The start of a node, the HTTP server and the operator's commands come from [`raft_service`].
 //! `main.rs` only calls [`cli::run`].
 
+mod blocking;
 pub mod cli;
+pub mod client;
 pub mod coordinator;
 mod dashboard;
 pub mod data;
 pub mod execute;
-pub mod failure;
-#[doc(hidden)]
 pub mod generate;
-#[doc(alias = "clients")]
-pub mod ground;
 pub mod job;
 pub mod jobs;
-pub mod process;
-#[doc(hidden)]
-pub mod progress;
+mod process;
+mod progress;
 pub mod run;
 pub mod sequential;
 #[cfg(feature = "swarm")]
@@ -47,5 +43,4 @@ pub mod swarm;
 pub mod task;
 pub mod worker;
 
-#[doc(inline)]
-pub use raft_service::stdio;
+use raft_service::stdio;

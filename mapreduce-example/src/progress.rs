@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use object_store::path::Path;
-pub use raft_service::stdio::size as bytes;
+use raft_service::Failure;
+pub(crate) use raft_service::stdio::size as bytes;
 use url::{Position, Url};
 
 use crate::coordinator::{Clerk, ClerkError, JobState, JobView, Phase, Progress, WorkerId};
 use crate::data::Stores;
-use crate::failure::Failure;
 use crate::stdio::{one_line, tell};
 use crate::task::JobId;
 
@@ -33,8 +33,8 @@ pub(crate) const WAITS_FOR_WORKER: &str = "waiting for a worker to take a task; 
 /// # Errors
 /// Returns an error if the coordinator does not know the job, or does not answer. In the second case the job
 /// might still be running.
-pub async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
-    let mut shown = Shown::new(job);
+pub(crate) async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
+    let mut shown = ProgressDisplay::new(job);
     let mut warnings = Warnings::default();
     let begun = Instant::now();
     loop {
@@ -95,8 +95,7 @@ impl Warnings {
 }
 
 /// A progress display for a job, on stderr.
-#[doc(alias = "ProgressDisplay")]
-pub struct Shown {
+pub(crate) struct ProgressDisplay {
     job: JobId,
     bars: Option<[ProgressBar; 2]>,
     /// For each phase, the progress in the latest printed line, in steps of [`LINE_EACH_PERCENT`].
@@ -104,10 +103,9 @@ pub struct Shown {
     told: [Option<u32>; 2],
 }
 
-impl Shown {
+impl ProgressDisplay {
     /// Creates an empty display for a job.
-    #[must_use]
-    pub fn new(job: JobId) -> Shown {
+    pub(crate) fn new(job: JobId) -> ProgressDisplay {
         let bars = std::io::stderr().is_terminal().then(|| {
             let all = MultiProgress::new();
             ["map", "reduce"].map(|name| {
@@ -120,11 +118,11 @@ impl Shown {
                 bar
             })
         });
-        Shown { job, bars, told: [None; 2] }
+        ProgressDisplay { job, bars, told: [None; 2] }
     }
 
     /// Updates the display.
-    pub fn show(&mut self, view: &JobView) {
+    pub(crate) fn show(&mut self, view: &JobView) {
         let summary = &view.summary;
         let phases = [(Phase::Map, &summary.maps), (Phase::Reduce, &summary.reduces)];
         for (number, (phase, progress)) in phases.into_iter().enumerate() {
@@ -171,8 +169,7 @@ fn show_bar(bar: &ProgressBar, progress: &Progress, view: &JobView, phase: Phase
 }
 
 /// Formats the URL of an input or output. A local file is shown by its path.
-#[must_use]
-pub fn place(url: &str) -> String {
+pub(crate) fn place(url: &str) -> String {
     Stores::new().locate(url).map_or_else(|_| url.to_owned(), |place| readable(&place.name()))
 }
 
@@ -201,8 +198,7 @@ fn decoded(word: &str) -> Option<String> {
 }
 
 /// Formats a duration in seconds: `1.5 s`.
-#[must_use]
-pub fn seconds(time: Duration) -> String {
+pub(crate) fn seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
 

@@ -4,16 +4,16 @@
 //! |---|---|
 //! | `swarm.rs` | clients that submit, await and cancel jobs |
 //! | `swarm/model.rs` | the answers that clients may receive |
-//! | [`crew`] | workers that die, restart, or fail all of their tasks |
-//! | [`toy`] | an executor on data in memory, with injected faults |
+//! | [`pool`] | workers that die, restart, or fail all of their tasks |
+//! | [`fake`] | an executor on data in memory, with injected faults |
 //! | [`judge`] | checks the actions of workers against the replicated log |
 //! | `swarm/oracle.rs` | a second implementation of the coordinator's rules, which [`judge`] uses |
 
-pub mod crew;
+pub mod fake;
 pub mod judge;
 mod model;
 pub(crate) mod oracle;
-pub mod toy;
+pub mod pool;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -29,9 +29,9 @@ use raft_sim::history::Ended;
 use raft_sim::workload::{Factory, Session, ToldTo, Workload, command_failed};
 use raft_sim::{Cluster, Random};
 
-use self::crew::Crew;
-pub use self::model::{Job as JobModel, Jobs as Model, Reply, Request};
-use self::toy::{Call, Fate, Luck, Store};
+use self::fake::{Call, FaultPlan, Outcome, Store};
+use self::model::{Jobs as Model, Reply, Request};
+use self::pool::WorkerPool;
 use crate::coordinator::{Clerk, ClerkError, Coordinator, JobState};
 use crate::task::{JobId, JobSpec, TaskId};
 
@@ -65,7 +65,7 @@ const STOPPED: f64 = 0.2;
 /// How long the executor takes for one attempt.
 const TAKES: std::ops::Range<Duration> = MS.saturating_mul(10)..MS.saturating_mul(1_200);
 
-/// How long the process of a worker is paused ([`Fate::Hangs`]). Some pauses are shorter than a task lease,
+/// How long the process of a worker is paused ([`Outcome::Hangs`]). Some pauses are shorter than a task lease,
 /// and some are longer.
 const HANGS: std::ops::Range<Duration> = MS.saturating_mul(500)..MS.saturating_mul(10_000);
 
@@ -112,7 +112,7 @@ impl Workload for Jobs {
     }
 
     async fn operation(&self, session: &mut Session<Jobs>) {
-        self.hire(session);
+        self.start(session);
         let found = self.waiting().remove(&session.number());
         let mut waiting = found.unwrap_or_else(|| draw_job(session));
         let is_last = session.must_be_answered();
@@ -178,23 +178,23 @@ impl Workload for Jobs {
 
 impl Jobs {
     /// Starts the workers at the first call.
-    fn hire(&self, session: &mut Session<Jobs>) {
+    fn start(&self, session: &mut Session<Jobs>) {
         if std::mem::replace(&mut self.kept().has_workers, true) {
             return;
         }
         let random = session.random().fork("workers");
-        let luck = luck(random.fork("luck"), Arc::clone(&self.is_calm));
+        let plan = plan(random.fork("luck"), Arc::clone(&self.is_calm));
         let slots = 1 + u32::try_from(session.random().within(0..2)).unwrap_or(0);
         let cluster = session.cluster().clone();
         let is_one_broken = random.fork("broken").chance(BROKEN);
-        let crew = Crew::new(cluster, self.store.clone(), luck, random, slots);
-        let mut crew = crew.for_ever().with_hang_max(HANG_MAX).with_stopped(STOPPED);
+        let pool = WorkerPool::new(cluster, self.store.clone(), plan, random, slots);
+        let mut pool = pool.for_ever().with_hang_max(HANG_MAX).with_stopped(STOPPED);
         if is_one_broken {
             self.count("broken workers");
-            crew = crew.with_broken(0);
+            pool = pool.with_broken(0);
         }
         // Do not wait for the workers, because they run until the end of the simulation.
-        drop(crew.keep(WORKERS));
+        drop(pool.keep(WORKERS));
     }
 
     /// Closes the coordinator. The next client that submits a job must open it again.
@@ -285,7 +285,7 @@ impl Jobs {
             JobState::Succeeded => {
                 self.count("jobs succeeded");
                 let found = self.store.published(id);
-                let right = toy::sequentially(&waiting.spec);
+                let right = fake::sequentially(&waiting.spec);
                 if found.as_ref() != Some(&right) {
                     self.problem(format!("the result of job {id} is {found:?}, not {right:?}"));
                 }
@@ -317,7 +317,7 @@ fn draw_job(session: &mut Session<Jobs>) -> Waiting {
     let token = session.number() * 1_000_000 + session.begun();
     let maps = session.random().within(0..7);
     let reducers = 1 + u32::try_from(session.random().within(0..3)).unwrap_or(0);
-    Waiting { token, spec: toy::job(token, maps, reducers, FAILURES_MAX), id: None }
+    Waiting { token, spec: fake::job(token, maps, reducers, FAILURES_MAX), id: None }
 }
 
 fn clerk(cluster: &Cluster<Coordinator>, number: u64) -> Clerk {
@@ -332,35 +332,34 @@ fn failed(error: &ClerkError) -> Ended<Reply> {
         ClerkError::Refused(_)
         | ClerkError::NoJob
         | ClerkError::HasEnded
-        | ClerkError::HasNotEnded
-        | ClerkError::Unfit => Ended::Maybe,
+        | ClerkError::UnexpectedResponse => Ended::Maybe,
     }
 }
 
 /// Returns a function that draws the duration and the outcome of each call of the executor. Until
 /// `is_calm` is set, calls may crash, hang, fail or lose their input. Afterwards all succeed.
-fn luck(random: Random, is_calm: Arc<AtomicBool>) -> Luck {
+fn plan(random: Random, is_calm: Arc<AtomicBool>) -> FaultPlan {
     let random = Mutex::new(random);
     Arc::new(move |work| {
         let mut random = random.lock().unwrap_or_else(PoisonError::into_inner);
         let takes = random.duration(&TAKES);
         let hangs = random.duration(&HANGS);
         let drawn = *random.choose(&[
-            Fate::Goes,
-            Fate::Goes,
-            Fate::Goes,
-            Fate::Goes,
-            Fate::Crashes,
-            Fate::Hangs(hangs),
-            Fate::Fails,
-            Fate::Loses,
-            Fate::Sticks,
+            Outcome::Succeeds,
+            Outcome::Succeeds,
+            Outcome::Succeeds,
+            Outcome::Succeeds,
+            Outcome::Crashes,
+            Outcome::Hangs(hangs),
+            Outcome::Fails,
+            Outcome::Loses,
+            Outcome::Sticks,
         ]);
-        let fate = match (is_calm.load(Ordering::Relaxed), work.id.task) {
-            (true, _) => Fate::Goes,
+        let outcome = match (is_calm.load(Ordering::Relaxed), work.id.task) {
+            (true, _) => Outcome::Succeeds,
             (false, TaskId::Map(_) | TaskId::Reduce(_) | TaskId::Publish) => drawn,
         };
-        Call { takes, fate }
+        Call { takes, outcome }
     })
 }
 

@@ -40,9 +40,8 @@ pub struct JobSpec {
 impl JobSpec {
     /// Describes a task for an error message: the name of its job and, for a map task, its split.
     ///
-    /// The coordinator stores this text in its replicated state, so all releases must compute the same text.
-    /// Older releases know no stamps (the checksums in input URLs) and show the URL unchanged, so this
-    /// function must not remove the stamp either.
+    /// The coordinator stores this text in its replicated state, and a replay of stored jobs must give the
+    /// same text. So this function must not remove the stamps from the URLs.
     pub(crate) fn place(&self, task: TaskId) -> String {
         let split = match task {
             TaskId::Map(number) => {
@@ -79,8 +78,7 @@ impl JobSpec {
 /// `offset + len`. A line that crosses the end of the split belongs to this split. A line that
 /// crosses the start belongs to the split before.
 ///
-/// If `input` contains a `#`, the split consists of whole files. Workers of release 0.1.0 refuse
-/// such a split.
+/// If `input` contains a `#`, the split consists of whole files.
 ///
 /// When the command line submits a job, it records a checksum of each file in the file's URL, as a path
 /// segment that is followed by `..`. Use [`Stores::locate`](crate::data::Stores::locate) or another URL

@@ -43,7 +43,9 @@ use raft_rsm::{Client, ClientError, Runtime, Session};
 
 use self::attempt::{Attempts, Flag};
 use crate::coordinator::limits::SLOTS_MAX;
-use crate::coordinator::{Answer, Command, Coordinator, Orders, Query, Report, Response, WorkerId};
+use crate::coordinator::{
+    Answer, Command, Coordinator, Instructions, Query, Report, Response, WorkerId,
+};
 use crate::task::{AttemptId, Executor};
 
 /// How many times a worker renews its task leases within the duration of one lease. If one renewal fails,
@@ -73,10 +75,10 @@ pub const HANG_MAX: Duration = Duration::from_secs(600);
 /// Options of a worker.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct WorkerOptions {
-    /// The number of attempts that run at the same time: at least 1, at most [`SLOTS_MAX`].
+    /// The number of attempts that run at the same time: at least 1, at most `SLOTS_MAX`.
     pub slots: u32,
     /// Whether the attempts run on threads or as async tasks.
-    pub ground: Ground,
+    pub mode: ExecutionMode,
     /// An attempt counts as hung if it reports no progress for this time (see
     /// [`Stop`](crate::task::Stop)). Must not be zero. The usual value is [`HANG_MAX`].
     pub hang_max: Duration,
@@ -84,8 +86,7 @@ pub struct WorkerOptions {
 
 /// The execution mode of a worker: whether its attempts run on threads or as async tasks.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-#[doc(alias = "ExecutionMode")]
-pub enum Ground {
+pub enum ExecutionMode {
     /// Each attempt runs on its own thread ([`Runtime::spawn_blocking`]). This is for executors
     /// that compute or block.
     Threads,
@@ -201,13 +202,13 @@ impl Worker {
     /// Works until all jobs are done, the program asks the worker to stop, or an attempt hangs.
     pub async fn run(mut self) -> Ended {
         let ended = loop {
-            let orders = self.report().await;
+            let instructions = self.report().await;
             if let Some(ended) = self.ending {
                 break ended;
             }
-            match orders {
-                Some(orders) if orders.ends => break Ended::AllDone,
-                Some(orders) => self.obey(orders),
+            match instructions {
+                Some(instructions) if instructions.ends => break Ended::AllDone,
+                Some(instructions) => self.obey(instructions),
                 None => {
                     let pause = self.runtime.sleep(PAUSE);
                     self.meanwhile(pause, Until::Stop).await;
@@ -228,7 +229,7 @@ impl Worker {
 
     /// Sends the state of all attempts to the coordinator. Returns `None` if the coordinator does
     /// not answer.
-    async fn report(&mut self) -> Option<Orders> {
+    async fn report(&mut self) -> Option<Instructions> {
         let begun = self.runtime.now();
         let sent = self.reports.len().min(SLOTS_MAX);
         let free = self.slots.saturating_sub(self.running.len());
@@ -248,14 +249,14 @@ impl Worker {
             None => self.within(told).await?,
         };
         match answered {
-            Ok(Response::Work(orders)) => {
+            Ok(Response::Work(instructions)) => {
                 self.reports.drain(..sent);
-                self.lease = Some((begun, orders.lease));
-                self.is_unsettled = !orders.begin.is_empty();
+                self.lease = Some((begun, instructions.lease));
+                self.is_unsettled = !instructions.begin.is_empty();
                 if mem::take(&mut self.is_cut_off) {
                     tracing::warn!("the coordinator answers again");
                 }
-                Some(orders)
+                Some(instructions)
             }
             Ok(other) => {
                 tracing::warn!(?other, "the coordinator sent an answer of the wrong type");
@@ -313,13 +314,13 @@ impl Worker {
         }
     }
 
-    fn obey(&mut self, orders: Orders) {
-        for id in orders.stop {
+    fn obey(&mut self, instructions: Instructions) {
+        for id in instructions.stop {
             if let Some(flag) = self.running.get(&id) {
                 flag.stop();
             }
         }
-        for id in orders.begin {
+        for id in instructions.begin {
             let flag = self.attempts.begin(id);
             self.running.insert(id, flag);
         }
@@ -441,8 +442,8 @@ enum Until {
     Stop,
 }
 
-/// Waits until the coordinator has new orders for the worker, but not longer than `wait`. Returns
-/// false if there are no new orders, or no answer.
+/// Waits until the coordinator has new instructions for the worker, but not longer than `wait`. Returns
+/// false if there are no new instructions, or no answer.
 async fn ask(
     client: Client<Coordinator>,
     runtime: Arc<dyn Runtime>,

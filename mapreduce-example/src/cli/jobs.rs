@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use raft_service::Failure;
 use serde_json::{Value, json};
 
 use super::{ClusterArgs, OneJobArgs, print_line};
 use crate::coordinator::{ClerkError, JobState, JobSummary, JobView, Progress, RunningView};
-use crate::failure::Failure;
 use crate::progress::{WAITS_FOR_WORKER, bytes, place, readable, seconds};
 use crate::stdio::one_line;
 use crate::task::JobId;
@@ -50,11 +50,10 @@ pub(super) async fn cancel(args: OneJobArgs) -> Result<(), Failure> {
     let OneJobArgs { cluster, job } = args;
     let cancelled = cluster.clerk()?.cancel(JobId(job)).await;
     cancelled.map_err(|error| match error {
-        ClerkError::Client(_) | ClerkError::Unfit => Failure::from(error),
-        ClerkError::Refused(_)
-        | ClerkError::NoJob
-        | ClerkError::HasEnded
-        | ClerkError::HasNotEnded => Failure::refused(format!("job {job}: {error}")),
+        ClerkError::Client(_) | ClerkError::UnexpectedResponse => Failure::from(error),
+        ClerkError::Refused(_) | ClerkError::NoJob | ClerkError::HasEnded => {
+            Failure::refused(format!("job {job}: {error}"))
+        }
     })?;
     if cluster.json {
         return print_line(&json!({ "job": job, "cancelled": true }).to_string());

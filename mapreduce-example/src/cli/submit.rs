@@ -4,13 +4,14 @@ use std::borrow::Cow;
 use std::fs;
 use std::path::Path;
 
+use raft_service::Failure;
 use serde_json::json;
 
 use super::{JobArgs, SubmitArgs, print_line};
+use crate::blocking::{abandon, clear, spawn_blocking};
+use crate::client::token;
 use crate::coordinator::{ClerkError, JobState, limits};
 use crate::data::{self, Contents, Layout, Location, Stamp, Stores, TextOptions};
-use crate::failure::Failure;
-use crate::ground::{abandon, beside, clear, token};
 use crate::job::Registry;
 use crate::progress;
 use crate::stdio::quoted;
@@ -29,7 +30,7 @@ pub(super) struct Prepared {
 
 /// Checks the inputs and the output, and builds the specification of the job.
 pub(super) async fn prepare(args: JobArgs, registry: Registry) -> Result<Prepared, Failure> {
-    beside(move || prepare_here(args, &registry)).await?
+    spawn_blocking(move || prepare_here(args, &registry)).await?
 }
 
 fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure> {
@@ -163,7 +164,7 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
     if is_to_be_cleared {
         clear(spec.output.clone()).await?;
     }
-    let spec = beside(move || marked(spec)).await?;
+    let spec = spawn_blocking(move || marked(spec)).await?;
     let maps = spec.inputs.len();
     let reducers = spec.reducers;
     let output = spec.output.clone();
@@ -206,7 +207,7 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
         abandon(left).await;
         return Err(Failure::refused(failure));
     }
-    let are_found = beside(move || check_results(&left)).await?;
+    let are_found = spawn_blocking(move || check_results(&left)).await?;
     let text = match json {
         true => super::jobs::view_json(&view).to_string(),
         false if !are_found => format!("job {id} is done, but its results were not found here"),

@@ -29,9 +29,6 @@ pub enum ClerkError {
     /// The job ended before it could be cancelled.
     #[error("the job has already ended")]
     HasEnded,
-    /// The job has not ended yet.
-    #[error("the job has not ended")]
-    HasNotEnded,
     /// The coordinator did not answer. The inner error says whether the request may still take
     /// effect. The request may be repeated.
     #[error(transparent)]
@@ -39,8 +36,7 @@ pub enum ClerkError {
     /// The answer has an unexpected type: the client and the nodes run different releases of this
     /// program.
     #[error("the coordinator's answer has an unexpected type: use the same version everywhere")]
-    #[doc(alias = "UnexpectedResponse")]
-    Unfit,
+    UnexpectedResponse,
 }
 
 impl Clerk {
@@ -67,9 +63,9 @@ impl Clerk {
     /// # Errors
     /// [`ClerkError::Refused`] if the coordinator would refuse the job, or [`ClerkError::Client`]
     /// if the coordinator does not answer.
-    pub async fn has_room(&self, spec: &JobSpec) -> Result<(), ClerkError> {
+    pub(crate) async fn has_room(&self, spec: &JobSpec) -> Result<(), ClerkError> {
         let answer = self.client.query(&Query::HasRoom(spec.clone())).await?;
-        let Answer::HasRoom(has_room) = answer else { return Err(ClerkError::Unfit) };
+        let Answer::HasRoom(has_room) = answer else { return Err(ClerkError::UnexpectedResponse) };
         has_room.map_err(ClerkError::Refused)
     }
 
@@ -80,16 +76,6 @@ impl Clerk {
     pub async fn cancel(&self, job: JobId) -> Result<(), ClerkError> {
         let response = self.command(Command::Cancel { job }).await?;
         let Response::Cancelled = response else { return Err(unexpected(response)) };
-        Ok(())
-    }
-
-    /// Makes the coordinator forget a job that has ended.
-    ///
-    /// # Errors
-    /// The job does not exist, it has not ended, or the coordinator does not answer.
-    pub async fn forget(&self, job: JobId) -> Result<(), ClerkError> {
-        let response = self.command(Command::Forget { job }).await?;
-        let Response::Forgotten = response else { return Err(unexpected(response)) };
         Ok(())
     }
 
@@ -121,7 +107,7 @@ impl Clerk {
     /// The coordinator does not answer.
     pub async fn done(&self, job: JobId, wait: Duration) -> Result<Option<JobState>, ClerkError> {
         let answer = self.client.query_when_ready(&Query::Done(job), wait).await?;
-        let Answer::Done(state) = answer else { return Err(ClerkError::Unfit) };
+        let Answer::Done(state) = answer else { return Err(ClerkError::UnexpectedResponse) };
         Ok(state)
     }
 
@@ -131,7 +117,7 @@ impl Clerk {
     /// The coordinator does not answer.
     pub async fn jobs(&self) -> Result<Vec<JobSummary>, ClerkError> {
         let Answer::Jobs(jobs) = self.client.query(&Query::Jobs).await? else {
-            return Err(ClerkError::Unfit);
+            return Err(ClerkError::UnexpectedResponse);
         };
         Ok(jobs)
     }
@@ -142,7 +128,7 @@ impl Clerk {
     /// The coordinator does not answer.
     pub async fn job(&self, job: JobId) -> Result<Option<JobView>, ClerkError> {
         let Answer::Job(view) = self.client.query(&Query::Job(job)).await? else {
-            return Err(ClerkError::Unfit);
+            return Err(ClerkError::UnexpectedResponse);
         };
         Ok(view.map(|view| *view))
     }
@@ -157,13 +143,25 @@ fn unexpected(response: Response) -> ClerkError {
         Response::Refused(why) => ClerkError::Refused(why),
         Response::NoJob => ClerkError::NoJob,
         Response::HasEnded => ClerkError::HasEnded,
-        Response::HasNotEnded => ClerkError::HasNotEnded,
         Response::Submitted(_)
         | Response::Cancelled
         | Response::Work(_)
         | Response::Left
         | Response::Closed
         | Response::Forgotten
-        | Response::Opened => ClerkError::Unfit,
+        | Response::HasNotEnded
+        | Response::Opened => ClerkError::UnexpectedResponse,
+    }
+}
+
+impl From<ClerkError> for raft_service::Failure {
+    fn from(error: ClerkError) -> Self {
+        match error {
+            ClerkError::Refused(_)
+            | ClerkError::Client(ClientError::NotAdmitted { .. })
+            | ClerkError::NoJob
+            | ClerkError::HasEnded => Self::refused(error),
+            ClerkError::Client(_) | ClerkError::UnexpectedResponse => Self::environment(error),
+        }
     }
 }

@@ -100,8 +100,8 @@ pub enum Response {
     HasNotEnded,
     /// The job does not exist, or the coordinator has forgotten it.
     NoJob,
-    /// The orders for the worker that sent [`Command::Work`].
-    Work(Orders),
+    /// The instructions for the worker that sent [`Command::Work`].
+    Work(Instructions),
     /// The coordinator has taken back all attempts of the worker.
     Left,
     /// The coordinator accepts no more jobs.
@@ -114,8 +114,8 @@ pub enum Response {
 
 /// The instructions for a worker: which attempts to start and to stop, and whether to exit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(alias = "Instructions")]
-pub struct Orders {
+#[serde(rename = "Orders")]
+pub struct Instructions {
     /// The attempts that the worker has to start.
     pub begin: Vec<AttemptId>,
     /// The attempts that the worker has to stop, because their results are not needed.
@@ -138,7 +138,7 @@ pub enum Query {
     Spec(JobId),
     /// Asks for the attempts whose outputs this attempt has to read.
     Inputs(AttemptId),
-    /// Waits until [`Command::Work`] would return new orders for the worker.
+    /// Waits until [`Command::Work`] would return new instructions for the worker.
     WorkFor {
         /// The worker.
         worker: WorkerId,
@@ -165,7 +165,7 @@ pub enum Answer {
     /// The attempts whose outputs the queried attempt has to read, in the order of their tasks.
     /// `None` if the queried attempt no longer runs, or if one of its inputs is missing.
     Inputs(Option<Vec<Attempt>>),
-    /// Whether there are new orders for the worker.
+    /// Whether there are new instructions for the worker.
     WorkFor(bool),
     /// The state of the job, or `None` if it does not exist.
     Done(Option<JobState>),
@@ -293,7 +293,7 @@ impl fmt::Display for Phase {
 impl Report {
     /// Returns the attempt that this report is about.
     #[must_use]
-    pub fn attempt(&self) -> AttemptId {
+    pub(crate) fn attempt(&self) -> AttemptId {
         match self {
             Report::Finished(attempt, _)
             | Report::Failed(attempt, _)

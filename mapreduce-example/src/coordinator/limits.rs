@@ -8,71 +8,69 @@ use crate::task::{Counts, JobSpec};
 /// The length of a task lease: a worker that is silent for this long loses its attempts. The lease is
 /// much longer than an election, so a change of leader loses no work. All replicas must use the same
 /// value.
-pub const LEASE: Duration = Duration::from_secs(5);
+pub(crate) const LEASE: Duration = Duration::from_secs(5);
 
 /// The short backoff: how long a failed task is withheld from the worker that failed at it, even if
 /// no other worker is available. Without this pause, a task whose attempts fail immediately would
 /// use up its allowed failures within moments. All replicas must use the same value.
-#[doc(alias = "backoff")]
-pub const FAILED_REST: Duration = Duration::from_secs(1);
+pub(crate) const BACKOFF: Duration = Duration::from_secs(1);
 
 /// The long backoff: how long a failed task is withheld from the worker that failed at it, while
-/// other workers are busy. If no other worker is busy, [`FAILED_REST`] applies instead. All
+/// other workers are busy. If no other worker is busy, [`BACKOFF`] applies instead. All
 /// replicas must use the same value.
 ///
 /// Every live worker should get a chance to take the failed task. A live worker contacts the coordinator at
 /// least once per task lease, so the backoff lasts as long as ten leases. But the backoff must end, for two
 /// reasons. First, the other workers may stay busy forever. Second, no straggler of the job gets a second
 /// attempt while the failed task is pending.
-#[doc(alias = "backoff_max")]
-pub const FAILED_REST_MAX: Duration = Duration::from_secs(10 * LEASE.as_secs());
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(10 * LEASE.as_secs());
 
 /// How long a worker remains a suspect after its last failure, unless it finishes a task. A suspect
-/// is a worker that may be broken. This time is much longer than [`FAILED_REST_MAX`], so that the
+/// is a worker that may be broken. This time is much longer than [`BACKOFF_MAX`], so that the
 /// worker is still a suspect if its next attempt runs for a long time and then fails. All replicas
 /// must use the same value.
-pub const SUSPECTED_FOR: Duration = Duration::from_secs(720 * LEASE.as_secs());
+pub(crate) const SUSPECTED_FOR: Duration = Duration::from_secs(720 * LEASE.as_secs());
 
 /// The maximum number of suspects (see `SUSPECTED_FOR`). Beyond it, the coordinator forgets the suspect
 /// whose last failure is oldest.
 pub(super) const SUSPECTS_MAX: usize = 10_000;
 
 /// The greatest number of jobs that have not ended.
-pub const JOBS_QUEUED_MAX: usize = 1_000;
+pub(crate) const JOBS_QUEUED_MAX: usize = 1_000;
 
 /// The greatest number of ended jobs that the coordinator remembers.
-pub const JOBS_ENDED_MAX: usize = 1_000;
+pub(crate) const JOBS_ENDED_MAX: usize = 1_000;
 
 /// The greatest number of tasks of a job. It is limited because each reduce task receives a list of
 /// all map tasks.
-pub const JOB_TASKS_MAX: usize = 100_000;
+pub(crate) const JOB_TASKS_MAX: usize = 100_000;
 
 /// The greatest number of tasks of all jobs that have not ended. This many tasks take about 150 MB
 /// of memory.
-pub const QUEUED_TASKS_MAX: usize = 1_000_000;
+pub(crate) const QUEUED_TASKS_MAX: usize = 1_000_000;
 
 /// The greatest size of a job's specification, in bytes. It is limited because the whole
 /// specification must fit into one command, and into one answer to a worker.
-pub const SPEC_BYTES_MAX: usize = 3 * 1024 * 1024;
+pub(crate) const SPEC_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The greatest number of arguments of a job. A limit on the bytes is not enough, because an
 /// argument takes much more memory than its text.
-pub const ARGUMENTS_MAX: usize = 1_000;
+pub(crate) const ARGUMENTS_MAX: usize = 1_000;
 
 /// The greatest total size of the specifications of all jobs that have not ended, in bytes.
-pub const QUEUED_BYTES_MAX: usize = 256 * 1024 * 1024;
+pub(crate) const QUEUED_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The greatest length of a job's name, in bytes. The limit is low because the answer to `Query::Jobs`
 /// contains the name of every job.
-pub const NAME_BYTES_MAX: usize = 100;
+pub(crate) const NAME_BYTES_MAX: usize = 100;
 /// The greatest length of the output's URL, in bytes.
-pub const OUTPUT_BYTES_MAX: usize = 4 * 1024;
+pub(crate) const OUTPUT_BYTES_MAX: usize = 4 * 1024;
 
 /// The greatest number of concurrent attempts of a worker, and of reports in one command.
-pub const SLOTS_MAX: usize = 1_024;
+pub(crate) const SLOTS_MAX: usize = 1_024;
 
 /// The greatest value of [`JobSpec::failures_max`].
-pub const FAILURES_MAX: u32 = 1_000;
+pub(crate) const FAILURES_MAX: u32 = 1_000;
 
 /// A task is lost when its worker disappears, or when its output cannot be read. A job fails when
 /// one of its tasks has been lost `failures_max * LOSSES_PER_FAILURE` times, since such a task

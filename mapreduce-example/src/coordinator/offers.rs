@@ -35,7 +35,7 @@ pub(super) struct Offers<T: Ord + Copy> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Barred<T: Ord + Copy> {
     all: OrdSet<T>,
-    /// The items at which the worker failed at least `FAILED_REST` ago. The worker may get them if no other
+    /// The items at which the worker failed at least `BACKOFF` ago. The worker may get them if no other
     /// worker is available.
     rested: OrdSet<T>,
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 use imbl::{OrdMap, OrdSet};
 
 use super::attempts::{Attempts, Running};
-use super::command::{Failure, JobState, Orders, Phase, Report, Response, WorkerId};
+use super::command::{Failure, Instructions, JobState, Phase, Report, Response, WorkerId};
 use super::job::{End, Job, QueueEntries, Turn, at};
 use super::limits::{
-    self, ATTEMPTS_MAX, FAILED_REST_MAX, JOBS_ENDED_MAX, JOBS_QUEUED_MAX, LEASE, QUEUED_BYTES_MAX,
+    self, ATTEMPTS_MAX, BACKOFF_MAX, JOBS_ENDED_MAX, JOBS_QUEUED_MAX, LEASE, QUEUED_BYTES_MAX,
     QUEUED_TASKS_MAX, SLOTS_MAX,
 };
 use super::offers::Offers;
@@ -185,7 +185,7 @@ impl State {
         {
             begin.extend(self.hand_out(worker, job, task));
         }
-        Response::Work(Orders { begin, stop, lease: LEASE, ends: self.has_ended() })
+        Response::Work(Instructions { begin, stop, lease: LEASE, ends: self.has_ended() })
     }
 
     pub(super) fn leave(&mut self, worker: WorkerId, reports: Vec<Report>) -> Response {
@@ -247,8 +247,7 @@ impl State {
             .flat_map(|(id, job)| job.stragglers(self.time).map(move |task| (id, task)));
         tasks.find(|(id, task)| {
             let failed = self.jobs.get(id).and_then(|job| job.task(*task)?.failed);
-            let has_rested =
-                |failed: Failed| failed.at.saturating_add(FAILED_REST_MAX) <= self.time;
+            let has_rested = |failed: Failed| failed.at.saturating_add(BACKOFF_MAX) <= self.time;
             failed.is_none_or(|failed| failed.worker != worker || has_rested(failed))
                 && self.attempts.of_task(*id, *task).all(|(_, running)| running.worker != worker)
         })
@@ -405,7 +404,7 @@ impl State {
     ///
     /// While another worker might succeed, the report of a single worker is not enough, because this worker
     /// may be broken. The reduce task then goes to another worker first. If no reduce attempt manages to
-    /// read all map outputs within [`FAILED_REST_MAX`], the map task runs again anyway. Such an unconfirmed
+    /// read all map outputs within [`BACKOFF_MAX`], the map task runs again anyway. Such an unconfirmed
     /// loss does not count in the map task's `losses`.
     fn map_lost(&mut self, worker: WorkerId, id: AttemptId, map: u32, lost: Attempt) {
         let AttemptId { job: job_id, task, attempt } = id;
@@ -420,8 +419,7 @@ impl State {
         let unconfirmed = job.unconfirmed_loss;
         let others_work = self.are_there_others_for(job_id, worker);
         let is_sure = !others_work || unconfirmed.is_some_and(|loss| loss.worker != worker);
-        let waits =
-            unconfirmed.is_none_or(|loss| loss.at.saturating_add(FAILED_REST_MAX) > self.time);
+        let waits = unconfirmed.is_none_or(|loss| loss.at.saturating_add(BACKOFF_MAX) > self.time);
         let is_lost = is_needed && is_there;
         let report = Failed { worker, at: self.time };
         if is_lost && !is_sure {

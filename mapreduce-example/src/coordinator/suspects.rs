@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::command::WorkerId;
-use super::limits::{FAILED_REST_MAX, SUSPECTED_FOR, SUSPECTS_MAX};
+use super::limits::{BACKOFF_MAX, SUSPECTED_FOR, SUSPECTS_MAX};
 use crate::task::JobId;
 
 /// The jobs at which a suspect has failed.
@@ -44,20 +44,20 @@ impl Suspects {
         self.by_worker.get(&worker).map(|(_, jobs)| *jobs)
     }
 
-    /// Whether this worker has failed within the last [`FAILED_REST_MAX`]. While other workers are
+    /// Whether this worker has failed within the last [`BACKOFF_MAX`]. While other workers are
     /// busy, such a worker gets only tasks that have not failed recently.
     pub(super) fn is_in_backoff(&self, worker: WorkerId, now: Duration) -> bool {
-        self.by_worker.get(&worker).is_some_and(|(at, _)| at.saturating_add(FAILED_REST_MAX) > now)
+        self.by_worker.get(&worker).is_some_and(|(at, _)| at.saturating_add(BACKOFF_MAX) > now)
     }
 
     /// The next time at which a suspect's backoff ends (see `is_in_backoff`). From then on, that worker can
     /// get recently failed tasks again.
     pub(super) fn next_backoff_end(&self, now: Duration) -> Option<Duration> {
         let since = now
-            .checked_sub(FAILED_REST_MAX)
+            .checked_sub(BACKOFF_MAX)
             .map_or(Bound::Unbounded, |since| Bound::Excluded((since, WorkerId(u64::MAX))));
         let (at, _) = self.by_time.range((since, Bound::Unbounded)).next()?;
-        Some(at.saturating_add(FAILED_REST_MAX))
+        Some(at.saturating_add(BACKOFF_MAX))
     }
 
     pub(super) fn failed(&mut self, worker: WorkerId, now: Duration, job: JobId) {

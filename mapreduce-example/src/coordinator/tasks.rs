@@ -6,9 +6,7 @@ use imbl::{OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
 use super::command::{Progress, WorkerId};
-use super::limits::{
-    FAILED_REST, FAILED_REST_MAX, STRAGGLER_AFTER, STRAGGLER_FACTOR, STRAGGLER_MIN,
-};
+use super::limits::{BACKOFF, BACKOFF_MAX, STRAGGLER_AFTER, STRAGGLER_FACTOR, STRAGGLER_MIN};
 use super::median::Median;
 use super::offers::{Eligible, Offers};
 use crate::task::{Attempt, Counts};
@@ -86,8 +84,8 @@ impl Task {
     fn eligible(&self, now: Duration) -> Eligible {
         match self.failed {
             None => Eligible::Any,
-            Some(failed) if failed.at.saturating_add(FAILED_REST_MAX) <= now => Eligible::Any,
-            Some(failed) if failed.at.saturating_add(FAILED_REST) <= now => {
+            Some(failed) if failed.at.saturating_add(BACKOFF_MAX) <= now => Eligible::Any,
+            Some(failed) if failed.at.saturating_add(BACKOFF) <= now => {
                 Eligible::RatherNot(failed.worker)
             }
             Some(failed) => Eligible::Not(failed.worker),
@@ -95,13 +93,13 @@ impl Task {
     }
 
     /// Returns the time at which the task's current backoff ends. `Eligible::Not` stands for the short
-    /// backoff (`FAILED_REST`), and `Eligible::RatherNot` for the long one (`FAILED_REST_MAX`).
+    /// backoff (`BACKOFF`), and `Eligible::RatherNot` for the long one (`BACKOFF_MAX`).
     fn backoff_until(&self, eligible: Eligible) -> Option<Duration> {
         let at = self.failed?.at;
         match eligible {
             Eligible::Any => None,
-            Eligible::RatherNot(_) => Some(at.saturating_add(FAILED_REST_MAX)),
-            Eligible::Not(_) => Some(at.saturating_add(FAILED_REST)),
+            Eligible::RatherNot(_) => Some(at.saturating_add(BACKOFF_MAX)),
+            Eligible::Not(_) => Some(at.saturating_add(BACKOFF)),
         }
     }
 }

@@ -80,18 +80,18 @@ impl Table {
         running: &[AttemptId],
         reports: Vec<Report>,
         slots: u32,
-    ) -> Orders {
+    ) -> Instructions {
         let running = running.to_vec();
         let told = self.apply(Command::Work { worker, running, reports, slots });
-        let Response::Work(orders) = told else { panic!("{told:?}") };
-        orders
+        let Response::Work(instructions) = told else { panic!("{told:?}") };
+        instructions
     }
 
     fn begin(&mut self, worker: WorkerId, running: &[AttemptId], slots: u32) -> Vec<AttemptId> {
         self.work(worker, running, vec![], slots).begin
     }
 
-    fn finish(&mut self, worker: WorkerId, all: &[AttemptId]) -> Orders {
+    fn finish(&mut self, worker: WorkerId, all: &[AttemptId]) -> Instructions {
         let reports = all.iter().map(|id| Report::Finished(*id, Counts::default())).collect();
         self.work(worker, &[], reports, 0)
     }
@@ -256,8 +256,8 @@ fn silent_worker_resumes_attempts_that_were_not_reassigned() {
     for _ in 0..10 {
         table.wait(limits::LEASE);
         assert!(table.is_ready_for(ANN, &maps), "the worker has to report its attempts");
-        let orders = table.work(ANN, &maps, vec![], 1);
-        assert_eq!((orders.begin, orders.stop), (vec![], vec![]));
+        let instructions = table.work(ANN, &maps, vec![], 1);
+        assert_eq!((instructions.begin, instructions.stop), (vec![], vec![]));
     }
     table.wait(limits::LEASE);
     let second = table.begin(BOB, &[], 1);
@@ -331,7 +331,7 @@ fn task_that_fails_too_often_fails_only_its_own_job() {
         let begun = table.begin(ANN, &[], 2);
         let failing = begun.iter().find(|id| id.job == job).unwrap();
         table.work(ANN, &[], vec![Report::Failed(*failing, text.to_owned())], 0);
-        table.wait(limits::FAILED_REST);
+        table.wait(limits::BACKOFF);
     }
     let why = "map task 0 failed 2 times, the last time: second".to_owned();
     assert_eq!(table.state(job), JobState::Failed(why));
@@ -402,7 +402,7 @@ fn cancelled_job_stops_its_attempts() {
     assert!(table.is_ready_for(ANN, &maps));
     assert_eq!(
         table.work(ANN, &maps, vec![], 2),
-        Orders { begin: vec![], stop: maps, lease: limits::LEASE, ends: false }
+        Instructions { begin: vec![], stop: maps, lease: limits::LEASE, ends: false }
     );
     assert_eq!(table.apply(Command::Cancel { job }), Response::Cancelled);
     assert_eq!(table.apply(Command::Forget { job }), Response::Forgotten);
@@ -441,8 +441,8 @@ fn reopened_coordinator_accepts_jobs_and_keeps_workers() {
         assert!(!table.is_ready_for(BOB, &[]));
     }
     table.submit(spec(1, 1, 1));
-    let orders = table.work(ANN, &[], vec![], 1);
-    assert!(!orders.ends && orders.begin.len() == 1);
+    let instructions = table.work(ANN, &[], vec![], 1);
+    assert!(!instructions.ends && instructions.begin.len() == 1);
 }
 
 #[test]

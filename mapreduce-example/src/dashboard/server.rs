@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use axum::Router;
+use raft_service::Failure;
 use raft_service::NodeSettings;
 use raft_service::http::{self, Options, StartError};
 
-use crate::failure::Failure;
 use crate::stdio::tell;
 
 /// The maximum number of open HTTP connections to the live page that the command `run` serves. The actual
@@ -24,8 +24,7 @@ pub(crate) enum Readers {
 }
 
 /// Adapts the HTTP settings of the command `coordinator`. A certificate alone does not turn HTTPS on: that
-/// also needs `--http-tokens`. This keeps the behaviour of earlier releases, which serve the page over
-/// plain HTTP even if the node has a certificate.
+/// also needs `--http-tokens`.
 pub(crate) fn configure(settings: &mut NodeSettings) -> Readers {
     let Some(http) = &mut settings.http else { return Readers::All };
     settings.is_http_plain = http.tokens.is_none();

@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 
+use super::charset;
 use super::location::DataError;
 use super::reader::{Reader, TAIL_BYTES, first_read};
+use super::text_options::TextOptions;
 use crate::task::Split;
 
 /// The greatest length of a line, in bytes. A line is held in memory as a whole.
@@ -13,6 +15,7 @@ pub(crate) const LINE_BYTES_MAX: usize = 1 << 20;
 /// that is longer.
 pub(crate) struct Pieces {
     input: Reader,
+    options: TextOptions,
     /// The offset of the next read.
     at: u64,
     /// The offset of the end of the split. The last line of the split may end after it.
@@ -29,12 +32,18 @@ pub(crate) struct Pieces {
 }
 
 impl Pieces {
-    pub(crate) fn open(input: Reader, split: &Split, read_bytes: u64) -> Result<Pieces, DataError> {
+    pub(crate) fn open(
+        input: Reader,
+        split: &Split,
+        read_bytes: u64,
+        options: TextOptions,
+    ) -> Result<Pieces, DataError> {
         let input_bytes = input.end();
         let end = split.offset.saturating_add(split.len);
         input.require(end)?;
         Ok(Pieces {
             input,
+            options,
             at: first_read(split.offset),
             end: if split.len == 0 { 0 } else { end },
             input_bytes,
@@ -53,6 +62,13 @@ impl Pieces {
 
     /// Returns the next piece with its offset in the input, or `None` at the end.
     pub(crate) fn next(&mut self) -> Result<Option<(u64, Bytes)>, DataError> {
+        let Some((offset, lines)) = self.next_unchecked()? else { return Ok(None) };
+        charset::check(offset, &lines, self.options)
+            .map_err(|reason| DataError::Failed { place: self.input.name(), reason })?;
+        Ok(Some((offset, lines)))
+    }
+
+    fn next_unchecked(&mut self) -> Result<Option<(u64, Bytes)>, DataError> {
         loop {
             if let Some(piece) = self.next.take() {
                 return Ok(Some(piece));
@@ -150,7 +166,7 @@ impl Pieces {
 
 /// Removes a final Ctrl-Z from the last line of an input. Old DOS and Windows programs mark the end
 /// of a text with it.
-pub(crate) fn without_end_mark(line: &[u8]) -> &[u8] {
+pub(super) fn without_end_mark(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\x1A").unwrap_or(line)
 }
 
@@ -169,7 +185,9 @@ mod tests {
         let input = stores.locate("memory:///input").unwrap();
         input.put(contents.to_vec().into()).unwrap();
         let split = Split { input: input.url().to_owned(), offset, len };
-        let mut pieces = Pieces::open(Reader::open(input).unwrap(), &split, read_bytes).unwrap();
+        let mut pieces =
+            Pieces::open(Reader::open(input).unwrap(), &split, read_bytes, TextOptions::default())
+                .unwrap();
         std::iter::from_fn(|| pieces.next().unwrap()).collect()
     }
 
@@ -220,8 +238,13 @@ mod tests {
         input.put(contents.into()).unwrap();
         for (len, read_bytes) in [(7, 100), (LINE_BYTES_MAX as u64, 4 << 20)] {
             let split = Split { input: input.url().to_owned(), offset: 0, len };
-            let mut pieces =
-                Pieces::open(Reader::open(input.clone()).unwrap(), &split, read_bytes).unwrap();
+            let mut pieces = Pieces::open(
+                Reader::open(input.clone()).unwrap(),
+                &split,
+                read_bytes,
+                TextOptions::default(),
+            )
+            .unwrap();
             let error = loop {
                 match pieces.next() {
                     Ok(piece) => assert!(piece.is_some(), "the line was too long"),
@@ -238,8 +261,8 @@ mod tests {
         let input = stores.locate("memory:///shrunk").unwrap();
         let split = Split { input: input.url().to_owned(), offset: 0, len: 10 };
         let open = || {
-            let pieces =
-                Reader::open(input.clone()).and_then(|input| Pieces::open(input, &split, 100));
+            let pieces = Reader::open(input.clone())
+                .and_then(|input| Pieces::open(input, &split, 100, TextOptions::default()));
             pieces.map(drop).unwrap_err().to_string()
         };
         assert!(open().contains("memory:///shrunk: there is no such file"), "{}", open());

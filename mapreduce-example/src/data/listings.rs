@@ -205,7 +205,8 @@ mod tests {
         }
         for input in ["memory:///in", "memory:///in/**/part-*", "memory:///in/*/part-0"] {
             let calls = Arc::new(Calls::default());
-            splits(&stores.with_watchdog(calls.clone()), &[input.to_owned()], 100).unwrap();
+            splits(&stores.with_watchdog(calls.clone()), &[input.to_owned()], 100, &[].into())
+                .unwrap();
             let requests = calls.0.load(Ordering::Relaxed) / 2;
             assert!((OBJECTS..OBJECTS + 5).contains(&requests), "{input}: {requests}");
         }

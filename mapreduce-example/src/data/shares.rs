@@ -25,7 +25,7 @@ use std::{fs, io};
 
 use super::layout::Layout;
 use super::location::{DataError, Stores};
-use crate::coordinator::limits::{FAILED_REST_MAX, JOB_TASKS_MAX};
+use crate::coordinator::limits::{BACKOFF_MAX, JOB_TASKS_MAX};
 use crate::task::{AttemptId, JobSpec, Split, TaskError, TaskId};
 
 const MARKER_PREFIX: &str = ".mapreduce-";
@@ -98,7 +98,7 @@ pub(crate) fn with_advice(error: &DataError) -> TaskError {
 pub(crate) struct ShareCheck {
     /// The tokens of the latest jobs, each with whether this worker shares its output folder with `submit`.
     checked: Mutex<VecDeque<(u128, bool)>>,
-    /// When this worker last refused a task, by the token of its job. Has at most [`JOB_TASKS_MAX`] entries.
+    /// When this worker last refused a task, by the token of its job. Has at most `JOB_TASKS_MAX` entries.
     refused: Mutex<BTreeMap<(u128, TaskId), Instant>>,
 }
 
@@ -141,8 +141,8 @@ impl ShareCheck {
             refused.clear();
         }
         match before {
-            // After `FAILED_REST_MAX`, a task comes back even while healthy workers are busy.
-            Some(before) => now.duration_since(before) > FAILED_REST_MAX / 2,
+            // After `BACKOFF_MAX`, a task comes back even while healthy workers are busy.
+            Some(before) => now.duration_since(before) > BACKOFF_MAX / 2,
             None => id.attempt.0 < spec.failures_max,
         }
     }
@@ -189,7 +189,7 @@ fn missing_input(stores: &Stores, spec: &JobSpec, task: TaskId) -> Option<PathBu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::coordinator::limits::FAILED_REST;
+    use crate::coordinator::limits::BACKOFF;
     use crate::task::{Attempt, JobId};
 
     fn attempt(task: TaskId, number: u32) -> AttemptId {
@@ -256,9 +256,9 @@ mod tests {
         };
         let worker = ShareCheck::default();
         for number in 1..=5 {
-            assert!(!joins(&worker, number, start + number * FAILED_REST_MAX), "others are busy");
+            assert!(!joins(&worker, number, start + number * BACKOFF_MAX), "others are busy");
         }
-        assert!(joins(&worker, 6, start + 5 * FAILED_REST_MAX + FAILED_REST), "it is alone");
+        assert!(joins(&worker, 6, start + 5 * BACKOFF_MAX + BACKOFF), "it is alone");
         assert!(!joins(&ShareCheck::default(), 2, start), "a straggler's second attempt");
         assert!(joins(&ShareCheck::default(), 4, start), "the last attempt");
         Layout::new(&Stores::new(), &spec).unwrap().claim().unwrap();

@@ -6,8 +6,8 @@
 //! file:///~END-CHECKSUM/../var/log/app.log          END and CHECKSUM are hexadecimal
 //! ```
 //!
-//! Every URL parser removes a path segment that is followed by `..`. So workers of the releases 0.1.0 and
-//! 0.1.1, which know no stamps, still find the file under this URL. The stamp is not a field of
+//! Every URL parser removes a path segment that is followed by `..`. So the URL still
+//! names the file. The stamp is not a field of
 //! [`Split`](crate::task::Split), because a new field would change the format of the coordinator's commands
 //! and snapshots.
 

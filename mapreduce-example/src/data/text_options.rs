@@ -1,8 +1,7 @@
-//! The options `--encoding` and `--line-ends`, which override the guesses about a text.
+//! The options `--encoding` and `--line-ends`.
 //!
 //! They reach the workers as arguments of the job, because a new field would change the format of the
-//! coordinator's commands. A worker of an earlier release refuses these unknown arguments, and so cannot read
-//! the text in another way.
+//! coordinator's commands.
 
 use clap::ValueEnum;
 use encoding_rs::Encoding;
@@ -12,14 +11,14 @@ use crate::job::Arguments;
 const ENCODING: &str = "input.encoding";
 const LINE_ENDS: &str = "input.line-ends";
 
-/// How the inputs of a job are read. `None` leaves a property to the guess.
+/// How the inputs of a job are read.
 #[derive(Copy, Clone, Debug, Default, clap::Args)]
 pub(crate) struct TextOptions {
     /// The encoding of all inputs that have no byte order mark, such as utf-8, windows-1250 or
-    /// shift_jis [default: from the first 64 KiB of each file]
+    /// shift_jis [default: utf-8, without zero bytes]
     #[arg(long, value_name = "NAME", value_parser = encoding)]
     pub(super) encoding: Option<&'static Encoding>,
-    /// The line ends of all inputs [default: from the first 64 KiB of each file]
+    /// The line ends of all inputs [default: lf, but a file with only carriage returns is refused]
     #[arg(long, value_enum, value_name = "KIND")]
     pub(super) line_ends: Option<LineEnds>,
 }

@@ -178,7 +178,7 @@ impl Kind {
 
     /// Returns a short description of the job.
     #[must_use]
-    pub fn about(&self) -> &'static str {
+    pub(crate) fn about(&self) -> &'static str {
         self.about
     }
 
@@ -190,7 +190,7 @@ impl Kind {
 
     /// Returns the highest number of reducers that the job supports.
     #[must_use]
-    pub fn reducers_max(&self) -> u32 {
+    pub(crate) fn reducers_max(&self) -> u32 {
         self.reducers_max.unwrap_or(REDUCERS_MAX)
     }
 
@@ -244,7 +244,7 @@ impl Registry {
     }
 
     /// Returns all jobs, ordered by name.
-    pub fn kinds(&self) -> impl Iterator<Item = &Kind> {
+    pub(crate) fn kinds(&self) -> impl Iterator<Item = &Kind> {
         self.kinds.values().map(|kind| &**kind)
     }
 

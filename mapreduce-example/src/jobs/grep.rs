@@ -12,7 +12,7 @@ use crate::job::{Argument, Emitter, Job, Kind, Piece};
 /// Finds the lines that match a regular expression. Each result is a line `name:offset:line`, in
 /// the order of the input.
 #[derive(Clone, Debug)]
-pub struct Grep {
+pub(crate) struct Grep {
     pattern: Regex,
     /// The pattern in Unicode normalization form NFC, in which an accent and its letter are one
     /// character. `None` if the pattern already has this form.
@@ -24,7 +24,7 @@ impl Grep {
     ///
     /// # Errors
     /// Returns an error if the pattern is invalid.
-    pub fn new(pattern: &str) -> Result<Grep, regex::Error> {
+    pub(crate) fn new(pattern: &str) -> Result<Grep, regex::Error> {
         let composed = compose(pattern).and_then(|composed| Regex::new(&composed).ok());
         Ok(Grep { pattern: Regex::new(pattern)?, composed })
     }
@@ -98,7 +98,7 @@ impl Job for Grep {
         out.write_all(b"\n")
     }
 
-    /// Orders result lines by name, then by offset. A name may itself contain a number between colons, so it
+    /// Instructions result lines by name, then by offset. A name may itself contain a number between colons, so it
     /// is unclear where the name ends. This function therefore splits both lines at each such number, and
     /// compares the pieces in turn: texts by their bytes, and numbers by their value.
     fn compare_lines(&self, one: &[u8], other: &[u8]) -> Ordering {

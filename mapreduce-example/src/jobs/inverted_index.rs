@@ -9,7 +9,7 @@ use crate::job::{Combine, Emitter, Job, Kind, Piece};
 /// Finds the inputs that contain each word. Each result is a line `word number name,name,…`: the
 /// word, the number of inputs, and their names in order.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct InvertedIndex;
+pub(crate) struct InvertedIndex;
 
 /// The memory that a name in a set uses beyond its own bytes. This is an estimate.
 const NAME_OVERHEAD_BYTES: usize = 48;

@@ -5,13 +5,14 @@ use std::iter::zip;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 
 use crate::job::{Argument, Arguments, Emitter, Job, Kind, Piece, Sample};
 
 /// Sorts all lines by their bytes, and keeps duplicates. Each partition is a range of lines, so the
 /// result files are in order when they are concatenated.
 #[derive(Clone, Debug)]
-pub struct Sort {
+pub(crate) struct Sort {
     /// The lower bounds of all partitions except the first one, in ascending order.
     boundaries: Arc<[Bytes]>,
 }
@@ -23,8 +24,7 @@ const BOUNDARIES: &str = "boundaries";
 
 impl Sort {
     /// Creates the job with the boundaries between partitions.
-    #[must_use]
-    pub fn new(mut boundaries: Vec<Bytes>) -> Sort {
+    pub(crate) fn new(mut boundaries: Vec<Bytes>) -> Sort {
         boundaries.sort();
         Sort { boundaries: boundaries.into() }
     }
@@ -58,6 +58,7 @@ impl Parser {
         if let Some((_, sort)) = latest.as_ref().filter(|(parsed, _)| parsed == text) {
             return Ok(sort.clone());
         }
+        let from_hex = |digits: &str| HEX.decode(digits.as_bytes()).ok().map(Bytes::from);
         let boundaries: Option<Vec<Bytes>> =
             text.split(',').filter(|digits| !digits.is_empty()).map(from_hex).collect();
         let sort =
@@ -77,7 +78,7 @@ fn prepare(sample: &Sample, arguments: &Arguments) -> Arguments {
     let reducers = sample.reducers as usize;
     let mut boundaries: Vec<String> = (1..reducers)
         .filter_map(|at| boundary(&lines, at * lines.len() / reducers))
-        .map(|prefix| to_hex(&prefix[..prefix.len().min(BOUNDARIES_BYTES_MAX / reducers)]))
+        .map(|prefix| HEX.encode(&prefix[..prefix.len().min(BOUNDARIES_BYTES_MAX / reducers)]))
         .collect();
     // Equal boundaries would leave the partition between them empty.
     boundaries.dedup();
@@ -121,22 +122,6 @@ impl Job for Sort {
         }
         Ok(())
     }
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn from_hex(digits: &str) -> Option<Bytes> {
-    let digits: Option<Vec<u8>> = digits
-        .chars()
-        .map(|digit| digit.to_digit(16).and_then(|digit| u8::try_from(digit).ok()))
-        .collect();
-    let digits = digits?;
-    if !digits.len().is_multiple_of(2) {
-        return None;
-    }
-    Some(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::job::{Argument, Combine, Emitter, Job, Kind, Piece};
 /// The job supports only one reduce task, since a reduce task sees only its own partition. Several reduce
 /// tasks would produce one list per partition, instead of one list for the whole input.
 #[derive(Copy, Clone, Debug)]
-pub struct TopN {
+pub(crate) struct TopN {
     n: usize,
 }
 
@@ -23,8 +23,7 @@ const N_MAX: usize = 1_000_000;
 
 impl TopN {
     /// Creates the job. Returns `None` if `n` is 0 or more than a million.
-    #[must_use]
-    pub fn new(n: usize) -> Option<TopN> {
+    pub(crate) fn new(n: usize) -> Option<TopN> {
         (1..=N_MAX).contains(&n).then_some(TopN { n })
     }
 }

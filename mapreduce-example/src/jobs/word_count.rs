@@ -7,7 +7,7 @@ use crate::job::{Combine, Emitter, Job, Kind, Piece};
 
 /// Counts the occurrences of each word. Each result is a line `word count`.
 #[derive(Copy, Clone, Debug, Default)]
-pub struct WordCount;
+pub(crate) struct WordCount;
 
 pub(super) fn kind() -> Kind {
     Kind::new("word-count", "how often each word occurs: lines `word count`", |_| Ok(WordCount))

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raft_rsm::Cluster;
+use raft_service::Failure;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -15,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{introduce, tell_of_death};
-use crate::failure::Failure;
 use crate::process::{ALL_IS_DONE, Used, ready_split_off};
 
 /// How long a child may take to become ready.

@@ -1,5 +1,5 @@
 //! Checks a run against the replicated log. An `Oracle` replays the log and computes the correct responses of
-//! the coordinator, which contain the orders for the workers. [`judge`] compares these correct responses with
+//! the coordinator, which contain the instructions for the workers. [`judge`] compares these correct responses with
 //! the actual responses and with the actions of the workers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_sim::Told;
 use raft_sim::event::Digest;
 
+use super::fake::Store;
 use super::oracle::Oracle;
-use super::toy::Store;
-use crate::coordinator::limits::FAILED_REST_MAX;
+use crate::coordinator::limits::BACKOFF_MAX;
 use crate::coordinator::{Command, Report, Response, WorkerId};
 use crate::task::{AttemptId, JobId, TaskId};
 
@@ -76,15 +76,15 @@ pub fn judge(told: &[Told<Command>], store: &Store) -> Result<Verdict, String> {
         for done in after.difference(&before) {
             *verdict.finished.entry(*done).or_default() += 1;
         }
-        let Response::Work(orders) = response else { continue };
-        for id in orders.begin {
+        let Response::Work(instructions) = response else { continue };
+        for id in instructions.begin {
             if after.contains(&(id.job, id.task)) {
                 return Err(format!("{id} is handed out, and its task is finished"));
             }
             if let Some((of, at)) = failed.get(&(id.job, id.task))
                 && let Some((worker, _)) = oracle.running().get(&id)
                 && of == worker
-                && context.time < *at + FAILED_REST_MAX
+                && context.time < *at + BACKOFF_MAX
                 && oracle.are_there_others(*worker)
             {
                 return Err(format!("{id} is handed out to {worker}, which has failed at it"));

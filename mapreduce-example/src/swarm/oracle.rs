@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::coordinator::limits::{
-    FAILED_REST, FAILED_REST_MAX, LEASE, STRAGGLER_AFTER, STRAGGLER_FACTOR, STRAGGLER_MIN,
-    SUSPECTED_FOR, check, tasks_lost_max,
+    BACKOFF, BACKOFF_MAX, LEASE, STRAGGLER_AFTER, STRAGGLER_FACTOR, STRAGGLER_MIN, SUSPECTED_FOR,
+    check, tasks_lost_max,
 };
-use crate::coordinator::{Command, JobState, Orders, Report, Response, WorkerId};
+use crate::coordinator::{Command, Instructions, JobState, Report, Response, WorkerId};
 use crate::task::{Attempt, AttemptId, JobId, JobSpec, Split, TaskId};
 
 /// The state that the coordinator should have. Unlike the coordinator, this model does not limit
@@ -56,11 +56,11 @@ struct AttemptRecord {
     ends_at: Duration,
     /// Whether the worker has continued the attempt after its lease had expired.
     is_resumed: bool,
-    fate: Fate,
+    outcome: Outcome,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Runs,
     /// The attempt has failed, was stopped or lost its lease. If it reports a success anyway, the
     /// coordinator accepts the report.
@@ -78,14 +78,15 @@ impl Oracle {
     pub(crate) fn advance(&mut self, time: Duration) {
         self.time = time;
         self.suspects.retain(|_, (at, _)| *at + SUSPECTED_FOR > time);
-        let ended = self.all().filter(|(_, one)| one.fate == Fate::Runs && one.ends_at <= time);
+        let ended =
+            self.all().filter(|(_, one)| one.outcome == Outcome::Runs && one.ends_at <= time);
         let mut ended: Vec<_> = ended.map(|(id, one)| (one.ends_at, id)).collect();
         ended.sort_unstable();
         for (_, id) in ended {
             // This attempt may have ended already: an earlier iteration ends the whole job if a
             // task was lost too often.
-            if self.one(id).is_some_and(|one| one.fate == Fate::Runs) {
-                self.set(id, Fate::Gone);
+            if self.one(id).is_some_and(|one| one.outcome == Outcome::Runs) {
+                self.set(id, Outcome::Gone);
                 self.lost(id.job, id.task, true, "with its worker");
             }
         }
@@ -112,7 +113,7 @@ impl Oracle {
                 for _ in 0..slots {
                     begin.extend(self.hand_out(index, worker));
                 }
-                Response::Work(Orders { begin, stop, lease: LEASE, ends: self.has_ended() })
+                Response::Work(Instructions { begin, stop, lease: LEASE, ends: self.has_ended() })
             }
             Command::Leave { worker, reports } => {
                 reports.into_iter().for_each(|report| self.handle_report(worker, report));
@@ -140,7 +141,7 @@ impl Oracle {
 
     /// The running attempts, with their workers and the ends of their leases.
     pub(crate) fn running(&self) -> BTreeMap<AttemptId, (WorkerId, Duration)> {
-        let running = self.all().filter(|(_, one)| one.fate == Fate::Runs);
+        let running = self.all().filter(|(_, one)| one.outcome == Outcome::Runs);
         running.map(|(id, one)| (id, (one.worker, one.ends_at))).collect()
     }
 
@@ -151,8 +152,8 @@ impl Oracle {
         let tasks = open.flat_map(|job| job.tasks.values());
         let waiting = tasks.filter(|task| task.finished().is_none() && task.running() == 0);
         let failed = waiting.filter_map(|task| task.failed);
-        let backoffs = failed.flat_map(|(_, at)| [at + FAILED_REST, at + FAILED_REST_MAX]);
-        let backoffs = backoffs.chain(self.suspects.values().map(|(at, _)| *at + FAILED_REST_MAX));
+        let backoffs = failed.flat_map(|(_, at)| [at + BACKOFF, at + BACKOFF_MAX]);
+        let backoffs = backoffs.chain(self.suspects.values().map(|(at, _)| *at + BACKOFF_MAX));
         backoffs.filter(|until| *until > self.time).min()
     }
 
@@ -199,11 +200,11 @@ impl Oracle {
     fn handle_report(&mut self, worker: WorkerId, report: Report) {
         let id = report.attempt();
         let Some(one) = self.one(id) else { return };
-        let runs = one.fate == Fate::Runs;
+        let runs = one.outcome == Outcome::Runs;
         let since = one.since;
         let is_its = one.worker == worker;
         let is_timed = runs && !one.is_resumed;
-        let may_finish = matches!(one.fate, Fate::Runs | Fate::Gone)
+        let may_finish = matches!(one.outcome, Outcome::Runs | Outcome::Gone)
             && self.task(id).is_some_and(|task| task.finished().is_none());
         if runs && !is_its {
             return;
@@ -219,7 +220,7 @@ impl Oracle {
                 }
                 self.suspects.remove(&worker);
                 self.stop_all(|other| (other.job, other.task) == (id.job, id.task));
-                self.set(id, Fate::Finished(took));
+                self.set(id, Outcome::Finished(took));
                 if self.jobs.get(&id.job).is_some_and(Job::is_reduced) {
                     self.stop_all(|map| map.job == id.job && matches!(map.task, TaskId::Map(_)));
                 }
@@ -242,14 +243,14 @@ impl Oracle {
                     return;
                 }
                 let is_there =
-                    self.one(map).is_some_and(|one| matches!(one.fate, Fate::Finished(_)));
+                    self.one(map).is_some_and(|one| matches!(one.outcome, Outcome::Finished(_)));
                 let unconfirmed_loss = self.jobs.get(&id.job).and_then(|job| job.unconfirmed_loss);
                 let is_sure = !self.are_there_others_for(id.job, worker)
                     || unconfirmed_loss.is_some_and(|(of, _)| of != worker);
                 let has_waited =
-                    unconfirmed_loss.is_some_and(|(_, at)| at + FAILED_REST_MAX <= self.time);
+                    unconfirmed_loss.is_some_and(|(_, at)| at + BACKOFF_MAX <= self.time);
                 if runs {
-                    self.set(id, Fate::Gone);
+                    self.set(id, Outcome::Gone);
                 }
                 if may_finish && is_there && !is_sure {
                     let word = Some((worker, self.time));
@@ -261,7 +262,7 @@ impl Oracle {
                 }
                 if may_finish && is_there && (is_sure || has_waited) {
                     for number in 1..=lost.0 {
-                        self.set(AttemptId { attempt: Attempt(number), ..map }, Fate::Void);
+                        self.set(AttemptId { attempt: Attempt(number), ..map }, Outcome::Void);
                     }
                     if let (true, Some(job)) = (is_sure, self.jobs.get_mut(&id.job)) {
                         job.unconfirmed_loss = job.unconfirmed_loss.and(Some((worker, self.time)));
@@ -271,14 +272,14 @@ impl Oracle {
             }
             Report::Finished(..) | Report::GaveBack(_) | Report::Failed(..) => {
                 if runs {
-                    self.set(id, Fate::Gone);
+                    self.set(id, Outcome::Gone);
                 }
             }
         }
     }
 
     fn failed(&mut self, id: AttemptId, text: &str) {
-        self.set(id, Fate::Gone);
+        self.set(id, Outcome::Gone);
         let Some(worker) = self.one(id).map(|one| one.worker) else { return };
         let is_alone = !self.are_there_others_for(id.job, worker);
         let was_suspect = self.suspects.contains_key(&worker);
@@ -335,26 +336,26 @@ impl Oracle {
             let is_free = task.finished().is_none() && task.running() == 0;
             let number = (id.attempt.0 as usize).wrapping_sub(1);
             let Some(one) = task.attempts.get_mut(number) else { continue };
-            match one.fate {
-                Fate::Runs if one.worker == worker => one.ends_at = ends_at,
+            match one.outcome {
+                Outcome::Runs if one.worker == worker => one.ends_at = ends_at,
                 // The lease had expired, and no other worker has taken over the task.
-                Fate::Gone if is_free && is_of_use => {
+                Outcome::Gone if is_free && is_of_use => {
                     *one = AttemptRecord {
                         worker,
                         since: now,
                         ends_at,
                         is_resumed: true,
-                        fate: Fate::Runs,
+                        outcome: Outcome::Runs,
                     };
                     task.losses = task.losses.saturating_sub(1);
                 }
-                Fate::Runs | Fate::Gone | Fate::Finished(_) | Fate::Void => continue,
+                Outcome::Runs | Outcome::Gone | Outcome::Finished(_) | Outcome::Void => continue,
             }
             held.insert(*id);
         }
         for (id, (of, _)) in self.running() {
             if of == worker && !held.contains(&id) {
-                self.set(id, Fate::Gone);
+                self.set(id, Outcome::Gone);
             }
         }
         named.iter().copied().filter(|id| !held.contains(id)).collect()
@@ -372,7 +373,7 @@ impl Oracle {
             since,
             ends_at,
             is_resumed: false,
-            fate: Fate::Runs,
+            outcome: Outcome::Runs,
         });
         let attempt = Attempt(u32::try_from(attempts.len()).ok()?);
         Some(AttemptId { job, task, attempt })
@@ -382,24 +383,24 @@ impl Oracle {
     ///
     /// A suspect is a worker that has failed and has not finished a task since. Two rules steer a failed task
     /// to a healthy worker. They apply while some other worker is busy and not a suspect. First, the worker
-    /// that last failed at the task cannot take it again for `FAILED_REST_MAX`. Second, a suspect whose own
+    /// that last failed at the task cannot take it again for `BACKOFF_MAX`. Second, a suspect whose own
     /// failure is recent cannot take a task at which another worker has recently failed.
     ///
     /// If every other worker is idle or a suspect, the worker that failed waits only for
-    /// `FAILED_REST`.
+    /// `BACKOFF`.
     fn may_have(&self, worker: WorkerId, task: &Task) -> bool {
         task.failed.is_none_or(|(of, at)| {
             let has_rested = |rest| at + rest <= self.time;
             let is_alone = || !self.are_there_others(worker);
-            has_rested(FAILED_REST_MAX)
+            has_rested(BACKOFF_MAX)
                 || (of != worker && !self.is_in_backoff(worker))
-                || (of == worker && has_rested(FAILED_REST) && is_alone())
+                || (of == worker && has_rested(BACKOFF) && is_alone())
         })
     }
 
     fn is_in_backoff(&self, worker: WorkerId) -> bool {
         let has_failed =
-            self.suspects.get(&worker).is_some_and(|(at, _)| *at + FAILED_REST_MAX > self.time);
+            self.suspects.get(&worker).is_some_and(|(at, _)| *at + BACKOFF_MAX > self.time);
         has_failed && self.are_there_others(worker)
     }
 
@@ -447,12 +448,12 @@ impl Oracle {
                 .of_phase()
                 .filter(|(_, task)| task.finished().is_none() && task.running() == 1)
                 .filter_map(|(number, task)| {
-                    let one = task.attempts.iter().find(|one| one.fate == Fate::Runs)?;
+                    let one = task.attempts.iter().find(|one| one.outcome == Outcome::Runs)?;
                     // A worker that failed at this task recently does not get a backup attempt at
                     // the task.
                     let has_failed = task
                         .failed
-                        .is_some_and(|(of, at)| of == worker && at + FAILED_REST_MAX > self.time);
+                        .is_some_and(|(of, at)| of == worker && at + BACKOFF_MAX > self.time);
                     let is_for_it = one.worker != worker && !has_failed;
                     Some((one.since + threshold, number, is_for_it))
                 })
@@ -484,7 +485,7 @@ impl Oracle {
 
     fn stop_all(&mut self, which: impl Fn(AttemptId) -> bool) {
         let running: Vec<AttemptId> = self.running().into_keys().filter(|id| which(*id)).collect();
-        running.into_iter().for_each(|id| self.set(id, Fate::Gone));
+        running.into_iter().for_each(|id| self.set(id, Outcome::Gone));
     }
 
     fn all(&self) -> impl Iterator<Item = (AttemptId, &AttemptRecord)> {
@@ -505,11 +506,11 @@ impl Oracle {
         self.task(id)?.attempts.get(usize::try_from(id.attempt.0).ok()?.checked_sub(1)?)
     }
 
-    fn set(&mut self, id: AttemptId, fate: Fate) {
+    fn set(&mut self, id: AttemptId, outcome: Outcome) {
         let task = self.jobs.get_mut(&id.job).and_then(|job| job.tasks.get_mut(&id.task));
         for (number, one) in (1..).zip(task.into_iter().flat_map(|task| &mut task.attempts)) {
             if number == id.attempt.0 {
-                one.fate = fate;
+                one.outcome = outcome;
             }
         }
     }
@@ -572,13 +573,13 @@ impl Job {
 
 impl Task {
     fn finished(&self) -> Option<(Attempt, Option<Duration>)> {
-        (1..).zip(&self.attempts).find_map(|(number, one)| match one.fate {
-            Fate::Finished(took) => Some((Attempt(number), took)),
-            Fate::Runs | Fate::Gone | Fate::Void => None,
+        (1..).zip(&self.attempts).find_map(|(number, one)| match one.outcome {
+            Outcome::Finished(took) => Some((Attempt(number), took)),
+            Outcome::Runs | Outcome::Gone | Outcome::Void => None,
         })
     }
 
     fn running(&self) -> usize {
-        self.attempts.iter().filter(|one| one.fate == Fate::Runs).count()
+        self.attempts.iter().filter(|one| one.outcome == Outcome::Runs).count()
     }
 }

@@ -13,7 +13,7 @@ use raft_rsm::runtime::blocking;
 use raft_rsm::{Client, ClientError, Runtime};
 
 use super::specs::Specs;
-use super::{Event, Ground, PAUSE, WorkerOptions};
+use super::{Event, ExecutionMode, PAUSE, WorkerOptions};
 use crate::coordinator::{Answer, Coordinator, Query, Report, limits};
 use crate::task::{Attempt, AttemptId, Counts, Executor, Stop, TaskError, TaskId, Work};
 
@@ -31,7 +31,7 @@ pub(super) struct Attempts {
     runtime: Arc<dyn Runtime>,
     client: Client<Coordinator>,
     executor: Arc<dyn Executor>,
-    ground: Ground,
+    mode: ExecutionMode,
     hang_max: Duration,
     specs: Arc<Specs>,
     events: mpsc::UnboundedSender<Event>,
@@ -92,8 +92,8 @@ impl Attempts {
         options: WorkerOptions,
         events: mpsc::UnboundedSender<Event>,
     ) -> Attempts {
-        let WorkerOptions { slots: _, ground, hang_max } = options;
-        Attempts { runtime, client, executor, ground, hang_max, specs: Arc::default(), events }
+        let WorkerOptions { slots: _, mode, hang_max } = options;
+        Attempts { runtime, client, executor, mode, hang_max, specs: Arc::default(), events }
     }
 
     pub(super) fn begin(&self, id: AttemptId) -> Arc<Flag> {
@@ -148,9 +148,9 @@ impl Attempts {
     async fn execute(&self, work: Work, flag: Arc<Flag>) -> Result<Counts, TaskError> {
         let id = work.id;
         let executor = Arc::clone(&self.executor);
-        match self.ground {
-            Ground::Tasks => executor.execute(work, flag).await,
-            Ground::Threads => {
+        match self.mode {
+            ExecutionMode::Tasks => executor.execute(work, flag).await,
+            ExecutionMode::Threads => {
                 let work = move || block_on(executor.execute(work, flag));
                 let executed = blocking(&*self.runtime, "attempt", work).await;
                 // `executor` returns an error if the job panics. So an error of `blocking` means
@@ -209,7 +209,7 @@ mod tests {
     use futures::future::BoxFuture;
 
     use super::*;
-    use crate::ground::worker_client;
+    use crate::client::{TIMEOUT, worker_client};
     use crate::task::JobId;
     use crate::worker::HANG_MAX;
 
@@ -249,9 +249,9 @@ mod tests {
 
     #[test]
     fn attempt_fails_without_thread() {
-        let (runtime, client) = worker_client(&"1=127.0.0.1:1".parse().unwrap());
+        let (runtime, client) = worker_client("1=127.0.0.1:1".parse().unwrap(), TIMEOUT);
         let runtime = Arc::new(Exhausted(runtime));
-        let options = WorkerOptions { slots: 1, ground: Ground::Threads, hang_max: HANG_MAX };
+        let options = WorkerOptions { slots: 1, mode: ExecutionMode::Threads, hang_max: HANG_MAX };
         let (events, mut heard) = mpsc::unbounded();
         let attempts = Attempts::new(runtime, client, Arc::new(Idle), options, events);
         let id = AttemptId { job: JobId(7), task: TaskId::Map(3), attempt: Attempt(1) };

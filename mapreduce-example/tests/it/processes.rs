@@ -18,9 +18,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mapreduce_example::data::Stores;
+use mapreduce_example::data::{Stores, splits};
 use mapreduce_example::job::Registry;
 use mapreduce_example::sequential;
+use mapreduce_example::task::JobSpec;
 use test_support::{Process, Ran, short_or_long};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_mapreduce-example");
@@ -102,22 +103,20 @@ impl Folder {
     /// Returns the lines that the job must produce, in the order that the job defines. They are
     /// computed in this process, without a coordinator or workers.
     fn in_order(&self, job: &str, arguments: &[(&str, &str)]) -> Vec<String> {
-        let mut inputs: Vec<_> = std::fs::read_dir(self.dir.path().join("in"))
-            .unwrap()
-            .map(|entry| entry.unwrap().path())
-            .collect();
-        inputs.sort();
         let stores = Stores::new();
-        let inputs: Vec<_> = inputs
-            .into_iter()
-            .map(|path| {
-                let name = stores.locate(path.to_str().unwrap()).unwrap().name();
-                (name, std::fs::read(path).unwrap())
-            })
-            .collect();
         let arguments: BTreeMap<_, _> =
             arguments.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-        let found = sequential::run(&Registry::shipped(), job, &arguments, &inputs).unwrap();
+        let folder = self.dir.path().join("in").display().to_string();
+        let spec = JobSpec {
+            job: job.to_owned(),
+            inputs: splits(&stores, &[folder], u64::MAX, &arguments).unwrap(),
+            arguments,
+            output: self.output(),
+            reducers: 1,
+            failures_max: 1,
+            token: 0,
+        };
+        let found = sequential::run(&Registry::shipped(), &spec, &stores).unwrap();
         String::from_utf8(found).unwrap().lines().map(str::to_owned).collect()
     }
 

@@ -15,7 +15,7 @@ fn failed_task_goes_to_another_worker_at_once() {
     let anns = table.begin(ANN, &[], 1);
     let next = table.work(ANN, &[], failed(anns[0]), 1).begin;
     assert_eq!(tasks(&next), [TaskId::Map(2)], "a task that has not failed");
-    table.wait(limits::FAILED_REST);
+    table.wait(limits::BACKOFF);
     assert!(!table.is_ready_for(ANN, &next), "Bob is busy, so Ann is not alone");
     assert_eq!(table.begin(ANN, &next, 5), []);
     assert_eq!(table.begin(BOB, &bobs, 5), [id(job, TaskId::Map(1), 2)]);
@@ -28,8 +28,8 @@ fn only_worker_retries_failed_task_after_a_rest() {
     assert_eq!(tasks(&table.work(ANN, &[], failed(begun[0]), 1).begin), [TaskId::Map(1)]);
     let second = [id(job, TaskId::Map(1), 1)];
     assert!(!table.is_ready_for(ANN, &second) && table.is_ready_for(BOB, &[]));
-    assert_eq!(table.coordinator.due(), Some(limits::FAILED_REST));
-    table.wait(limits::FAILED_REST - Duration::from_nanos(1));
+    assert_eq!(table.coordinator.due(), Some(limits::BACKOFF));
+    table.wait(limits::BACKOFF - Duration::from_nanos(1));
     assert!(!table.is_ready_for(ANN, &second));
     table.wait(Duration::from_nanos(1));
     assert!(table.is_ready_for(ANN, &second));
@@ -55,15 +55,15 @@ fn failed_task_returns_to_its_worker_if_others_stay_busy() {
     let anns = table.begin(ANN, &[], 1);
     let bobs = table.begin(BOB, &[], 1);
     table.work(ANN, &[], failed(anns[0]), 0);
-    let almost = limits::FAILED_REST_MAX - Duration::from_nanos(1);
+    let almost = limits::BACKOFF_MAX - Duration::from_nanos(1);
     while table.time < almost {
         table.wait(SECOND.min(almost - table.time));
         table.work(BOB, &bobs, vec![], 0);
     }
     assert!(!table.is_ready_for(ANN, &[]), "Bob may still take the task");
-    assert_eq!(table.coordinator.due(), Some(limits::FAILED_REST_MAX));
+    assert_eq!(table.coordinator.due(), Some(limits::BACKOFF_MAX));
     table.coordinator = images::restored(&table.coordinator);
-    assert_eq!(table.coordinator.due(), Some(limits::FAILED_REST_MAX));
+    assert_eq!(table.coordinator.due(), Some(limits::BACKOFF_MAX));
     table.wait(Duration::from_nanos(1));
     assert!(table.is_ready_for(ANN, &[]));
     let again = table.begin(ANN, &[], 1);
@@ -114,8 +114,8 @@ fn two_broken_workers_of_three_fail_no_job() {
         let reports = carls.iter().map(|id| Report::Finished(*id, Counts::default()));
         let reports = if is_done { reports.collect() } else { vec![] };
         let running = if is_done { vec![] } else { carls.clone() };
-        let orders = table.work(CARL, &running, reports, u32::from(is_done));
-        carls = if is_done { orders.begin } else { carls };
+        let instructions = table.work(CARL, &running, reports, u32::from(is_done));
+        carls = if is_done { instructions.begin } else { carls };
         if table.state(job) != JobState::Unfinished {
             break;
         }
@@ -225,7 +225,7 @@ fn repeated_failures_of_one_worker_fail_no_job() {
     for _ in 0..5 {
         assert_eq!(tasks(&anns), [TaskId::Map(0)]);
         table.work(ANN, &[], failed(anns[0]), 0);
-        let until = table.time + limits::FAILED_REST_MAX;
+        let until = table.time + limits::BACKOFF_MAX;
         while table.time < until {
             table.wait(SECOND);
             table.work(BOB, &bobs, vec![], 0);

@@ -26,9 +26,9 @@ fn lose(table: &mut Table, first: AttemptId, map: u32, lost: u32) {
 #[test]
 fn lost_map_runs_again_before_more_reduces_start() {
     let (mut table, job, first, second) = reducing();
-    let orders = table.work(ANN, &[], lost_map(first[0], 1, 1), 2);
+    let instructions = table.work(ANN, &[], lost_map(first[0], 1, 1), 2);
     assert_eq!(
-        tasks(&orders.begin),
+        tasks(&instructions.begin),
         [TaskId::Reduce(2)],
         "Ann may be the only worker that cannot read"
     );
@@ -37,8 +37,11 @@ fn lost_map_runs_again_before_more_reduces_start() {
     let again = table.work(BOB, &second, lost_map(tried[0], 1, 1), 2).begin;
     assert_eq!(again, [id(job, TaskId::Map(1), 2)]);
     // Running reduce attempts continue, and may finish.
-    assert_eq!(table.work(ANN, &orders.begin, vec![], 1), Orders { begin: vec![], ..orders });
-    table.finish(ANN, &orders.begin);
+    assert_eq!(
+        table.work(ANN, &instructions.begin, vec![], 1),
+        Instructions { begin: vec![], ..instructions }
+    );
+    table.finish(ANN, &instructions.begin);
     assert_eq!(table.inputs(again[0]), Some(vec![]));
     table.work(BOB, &second, vec![Report::Finished(again[0], Counts::default())], 0);
     let reduces = table.begin(BOB, &second, 3);
@@ -132,8 +135,8 @@ fn loss_report_about_replaced_output_is_ignored() {
     let again = table.begin(ANN, &[], 1);
     table.finish(ANN, &again);
     // Bob reports the loss of the old output, which has already been replaced.
-    let orders = table.work(BOB, &[], lost_map(second[0], 1, 1), 1);
-    assert_eq!(tasks(&orders.begin), [TaskId::Reduce(0)]);
+    let instructions = table.work(BOB, &[], lost_map(second[0], 1, 1), 1);
+    assert_eq!(tasks(&instructions.begin), [TaskId::Reduce(0)]);
     assert_eq!(table.view(job).summary.maps.done, 2);
 }
 

@@ -97,12 +97,13 @@ impl Known {
     fn told(&mut self, worker: u64, response: &Response) {
         match response {
             Response::Submitted(job) => self.jobs.push(*job),
-            Response::Work(orders) => {
-                for id in &orders.begin {
+            Response::Work(instructions) => {
+                for id in &instructions.begin {
                     assert!(self.all_given.insert(*id), "{id} is handed out twice");
                 }
-                self.given.retain(|(_, id)| !orders.stop.contains(id) || id.attempt.0 % 2 == 0);
-                self.given.extend(orders.begin.iter().map(|id| (worker, *id)));
+                self.given
+                    .retain(|(_, id)| !instructions.stop.contains(id) || id.attempt.0 % 2 == 0);
+                self.given.extend(instructions.begin.iter().map(|id| (worker, *id)));
                 let many = self.given.len().saturating_sub(12);
                 self.given.drain(..many);
             }
@@ -123,8 +124,8 @@ impl Known {
 /// on different workers.
 fn check_orders(oracle: &Oracle, worker: WorkerId, response: &Response) {
     let running = oracle.running();
-    let Response::Work(orders) = response else { return };
-    for id in &orders.begin {
+    let Response::Work(instructions) = response else { return };
+    for id in &instructions.begin {
         let finished = oracle.finished(id.job);
         assert!(!finished.contains_key(&id.task), "{id} is finished");
         let of_task =
@@ -191,8 +192,12 @@ fn play(steps: Vec<Step>) -> bool {
         let response = table.apply(command.clone());
         let expected = oracle.apply(table.index, table.time, command.clone());
         assert_eq!(response, expected, "{command:?}");
-        if let (true, Response::Work(orders)) = (is_plain, &response) {
-            assert_eq!(was_ready, orders.ends || !orders.begin.is_empty(), "{command:?}");
+        if let (true, Response::Work(instructions)) = (is_plain, &response) {
+            assert_eq!(
+                was_ready,
+                instructions.ends || !instructions.begin.is_empty(),
+                "{command:?}"
+            );
         }
         check_orders(&oracle, worker, &response);
         check_table(&table, &oracle);

@@ -5,7 +5,7 @@ use mapreduce_example::execute::Limits;
 use tempfile::tempdir;
 
 use super::harness::{Harness, JobRequest};
-use super::texts::gzip;
+use super::texts::{gzip, utf16};
 
 const REDUCERS: u32 = 5;
 
@@ -41,7 +41,8 @@ fn sort_is_balanced_whatever_prefix_the_lines_share() {
 #[test]
 fn sort_is_balanced_for_packed_and_converted_files() {
     assert_is_balanced(&[gzip(&log(&[b'p'; 40], 3000))], 1 << 20);
-    assert_is_balanced(&[log(b"B\xFCro K\xF6ln;", 3000)], 10_000);
+    let text = String::from_utf8(log("Büro Köln;".as_bytes(), 3000)).unwrap();
+    assert_is_balanced(&[utf16(&format!("\u{FEFF}{text}"), u16::to_le_bytes)], 10_000);
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn file_of(parts: &[&[u8]]) -> NamedTempFile {
 fn read(file: &NamedTempFile) -> Result<Vec<u8>, String> {
     let stores = Stores::new();
     let path = file.path().to_str().unwrap();
-    splits(&stores, &[path.to_owned()], 1 << 20).map_err(|error| error.to_string())?;
+    splits(&stores, &[path.to_owned()], 1 << 20, &[].into()).map_err(|error| error.to_string())?;
     let asked = JobRequest::new("sort", path);
     let harness = Harness::new(&stores, &asked, Limits::default());
     harness.run();

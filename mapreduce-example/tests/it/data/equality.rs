@@ -1,7 +1,7 @@
 //! Compares the results of a job that is divided into tasks with those of a sequential run, which
 //! processes the whole inputs in memory.
 
-use mapreduce_example::data::{Stores, splits};
+use mapreduce_example::data::Stores;
 use mapreduce_example::execute::Limits;
 use tempfile::tempdir;
 use test_support::short_or_long;
@@ -14,7 +14,7 @@ type Case = (&'static str, &'static [(&'static str, &'static str)], u32);
 const JOBS: [Case; 5] = [
     ("word-count", &[], 3),
     ("inverted-index", &[], 4),
-    ("grep", &[("pattern", "(?i-u)[aeiou]b|^.?$|\\xFF")], 2),
+    ("grep", &[("pattern", "(?i-u)[aeiou]b|^.?$|\\xE6")], 2),
     ("top-n", &[("n", "4")], 1),
     ("sort", &[], 5),
 ];
@@ -74,7 +74,7 @@ fn assert_same(harness: &Harness, job: &str) {
 }
 
 /// Creates text from random bytes, with difficult cases: empty lines, carriage returns, a last line
-/// without a line feed, invalid UTF-8, letters of several bytes, and some long lines.
+/// without a line feed, byte order marks, letters of several bytes, and some long lines.
 fn odd_text(draws: &[u8]) -> Vec<u8> {
     const BITS: [&[u8]; 12] = [
         b"\n",
@@ -83,10 +83,10 @@ fn odd_text(draws: &[u8]) -> Vec<u8> {
         b"a",
         b"b",
         b"ab",
-        b"\xFF",
+        "\u{FEFF}".as_bytes(),
         "ß".as_bytes(),
         "東".as_bytes(),
-        b"\xE6",
+        "𝄞".as_bytes(),
         b"ebb\n",
         b"\n\n",
     ];
@@ -98,21 +98,6 @@ fn odd_text(draws: &[u8]) -> Vec<u8> {
         }
     }
     text
-}
-
-/// Random text with many invalid bytes can look like another encoding, which a job refuses. Such a text gets
-/// a first line with enough letters of several bytes to show that it is UTF-8.
-fn write_odd_text(stores: &Stores, path: &str, draws: &[u8]) {
-    let text = odd_text(draws);
-    std::fs::write(path, &text).unwrap();
-    if let Err(refusal) = splits(stores, &[path.to_owned()], 256) {
-        let invalid: usize = text.utf8_chunks().map(|chunk| chunk.invalid().len()).sum();
-        let valid = text.utf8_chunks().flat_map(|chunk| chunk.valid().chars());
-        assert!(invalid > valid.filter(|c| !c.is_ascii()).count(), "{refusal:?}");
-        assert!(format!("{refusal:?}").contains("--encoding"), "{refusal:?}");
-        let first_line = "ß".repeat(draws.len()) + "\n";
-        std::fs::write(path, [first_line.as_bytes(), &text].concat()).unwrap();
-    }
 }
 
 #[test]
@@ -129,7 +114,7 @@ fn results_equal_sequential_run_on_random_text() {
             let dir = tempdir().unwrap();
             let path = dir.path().join(name);
             let input = path.display().to_string();
-            write_odd_text(&stores, &input, draws);
+            std::fs::write(&path, odd_text(draws)).unwrap();
             for (job, arguments, reducers) in JOBS {
                 let asked = JobRequest {
                     job,
@@ -155,8 +140,8 @@ fn results_equal_sequential_run_on_random_text() {
         }
         true
     }
-    let like_cyrillic = vec![0, 8, 7, 8, 6, 8];
-    assert!(holds(like_cyrillic, Vec::new(), 9, 9, 0));
+    let with_marks = vec![6, 6, 3, 0, 6, 6, 8, 0, 6];
+    assert!(holds(with_marks, Vec::new(), 3, 9, 0));
     test_support::quickcheck()
         .tests(short_or_long(3, 100))
         .quickcheck(holds as fn(Vec<u8>, Vec<u8>, u8, u8, u16) -> bool);

@@ -91,10 +91,12 @@ impl Harness {
         asked: &JobRequest<'_>,
         limits: Limits,
     ) -> Harness {
+        let arguments = arguments(asked.arguments);
+        let inputs = splits(stores, &[asked.input.to_owned()], asked.split_bytes_max, &arguments);
         let mut spec = JobSpec {
             job: asked.job.to_owned(),
-            arguments: arguments(asked.arguments),
-            inputs: splits(stores, &[asked.input.to_owned()], asked.split_bytes_max).unwrap(),
+            arguments,
+            inputs: inputs.unwrap(),
             output: asked.output.to_owned(),
             reducers: asked.reducers,
             failures_max: 1,
@@ -186,7 +188,7 @@ impl Harness {
 
     /// Returns the correct result, which is computed in memory without separate tasks.
     pub(crate) fn expected(&self) -> Vec<u8> {
-        sequential::run_spec(&self.registry, &self.spec, &self.stores).unwrap()
+        sequential::run(&self.registry, &self.spec, &self.stores).unwrap()
     }
 }
 

@@ -46,7 +46,7 @@ fn of(dir: &Path, patterns: &[&str]) -> Result<Vec<(String, u64, u64)>, InputErr
         let path = stores.locate(&input).unwrap().local_path().unwrap();
         (path.strip_prefix(dir).unwrap().to_str().unwrap().to_owned(), offset, len)
     };
-    Ok(splits(&stores, &patterns, 10)?.into_iter().map(relative).collect())
+    Ok(splits(&stores, &patterns, 10, &[].into())?.into_iter().map(relative).collect())
 }
 
 fn split(name: &str, offset: u64, len: u64) -> (String, u64, u64) {
@@ -190,7 +190,7 @@ fn input_errors_name_the_pattern() {
         let text = of(dir.path(), &["a.txt", pattern]).unwrap_err().to_string();
         assert!(text.contains(words), "{pattern}: {text}");
     }
-    assert_eq!(splits(&Stores::new(), &[], 10), Err(InputError::None));
+    assert_eq!(splits(&Stores::new(), &[], 10, &[].into()), Err(InputError::None));
 }
 
 /// A file that a pattern matches must not be skipped silently, since the results would be
@@ -222,7 +222,8 @@ fn unsupported_files_are_rejected_by_name() {
         assert!(text.contains(words), "{pattern}: {text}");
     }
     assert_eq!(of(dir, &["notes#[!0-9]*"]).unwrap(), [split("notes#one", 0, 1)]);
-    let null = splits(&Stores::new(), &["/dev/null".to_owned()], 10).unwrap_err().to_string();
+    let null =
+        splits(&Stores::new(), &["/dev/null".to_owned()], 10, &[].into()).unwrap_err().to_string();
     assert!(null.contains("/dev/null: it is no regular file"), "{null}");
 }
 
@@ -255,7 +256,8 @@ fn odd_file_names_are_read_and_shown() {
 #[test]
 fn input_errors_name_the_url() {
     let stores = Stores::new();
-    let of = |url: &str| splits(&stores, &[url.to_owned()], 10).unwrap_err().to_string();
+    let of =
+        |url: &str| splits(&stores, &[url.to_owned()], 10, &[].into()).unwrap_err().to_string();
     assert!(of("memory:///nothing").contains("memory:///nothing: there is no such file"));
     assert!(of("memory:///*").contains("memory:///*: no file matches"));
     assert!(of("gopher://hole/x").contains("gopher://hole/x"), "{}", of("gopher://hole/x"));
@@ -273,7 +275,7 @@ fn parts_of_a_file_have_its_plain_url() {
     let stores = Stores::new();
     let path = file.path().display().to_string();
     let url = stores.locate(&path).unwrap().url().to_owned();
-    let parts = splits(&stores, &[path], 10).unwrap();
+    let parts = splits(&stores, &[path], 10, &[].into()).unwrap();
     assert_eq!(parts.iter().map(|part| &part.input).collect::<Vec<_>>(), [&url; 3]);
 }
 
@@ -281,7 +283,7 @@ fn parts_of_a_file_have_its_plain_url() {
 fn too_many_splits_are_rejected() {
     let dir = tempdir().unwrap();
     let path = dir.path().join("large");
-    fs::File::create(&path).unwrap().set_len(1_000_000).unwrap();
-    let outcome = splits(&Stores::new(), &[path.display().to_string()], 1);
+    fs::write(&path, "\n".repeat(1_000_000)).unwrap();
+    let outcome = splits(&Stores::new(), &[path.display().to_string()], 1, &[].into());
     assert_eq!(outcome, Err(InputError::TooMany));
 }

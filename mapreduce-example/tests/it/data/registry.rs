@@ -71,7 +71,7 @@ fn sort_finds_boundaries_in_ordered_input() {
     std::fs::write(&input, lines.join(&b'\n')).unwrap();
     let stores = Stores::new();
     let mut spec = spec("sort", 8);
-    spec.inputs = splits(&stores, &[input.display().to_string()], 50_000).unwrap();
+    spec.inputs = splits(&stores, &[input.display().to_string()], 50_000, &[].into()).unwrap();
     Registry::shipped().prepare(&mut spec, &stores).unwrap();
     let boundaries: Vec<&str> = spec.arguments["boundaries"].split(',').collect();
     assert_eq!(boundaries.len(), 7);

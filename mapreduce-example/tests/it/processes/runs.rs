@@ -119,11 +119,11 @@ fn run_takes_several_inputs_and_options_for_their_text() {
     let output = folder.output();
     let args =
         ["run", "--job", "sort", "--force", "--input", &inputs[0], &inputs[1], "--output", &output];
-    let guessed = run(&args).ok();
-    assert!(guessed.stderr.contains("--encoding"), "{guessed:?}");
-    assert_eq!(folder.results(), ["£ódŸ\rb", "Å"]);
-    let told = run(&[&args[..], &["--encoding", "cp1250", "--line-ends", "cr"]].concat()).ok();
-    assert!(!told.stderr.contains("--encoding"), "{told:?}");
+    run(&args).fails_last(2, &["0.txt: byte 0 is not valid UTF-8", "--encoding"]);
+    let args = [&args[..], &["--encoding", "cp1250"]].concat();
+    run(&args).ok();
+    assert_eq!(folder.results(), ["Å", "Łódź\rb"]);
+    run(&[&args[..], &["--line-ends", "cr"]].concat()).ok();
     assert_eq!(folder.results(), ["b", "Å", "Łódź"]);
 }
 

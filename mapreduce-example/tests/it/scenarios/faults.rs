@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::{Either, select};
 use mapreduce_example::coordinator::{JobState, Phase};
-use mapreduce_example::swarm::toy::{Call, Fate, job};
+use mapreduce_example::swarm::fake::{Call, Outcome, job};
 use mapreduce_example::task::{Attempt, TaskId, Work};
 use mapreduce_example::worker::Ended;
 use raft_sim::event::Crash;
@@ -17,13 +17,14 @@ use super::harness::{Harness, MS, SECOND, TIME_LIMIT, drawing, is_map, play, tak
 #[test]
 fn job_survives_random_crashes_and_hangs() {
     play(3, |harness| async move {
-        let luck = drawing(harness.random.fork("luck"), |random, work| {
+        let plan = drawing(harness.random.fork("luck"), |random, work| {
             let pause = random.duration(&(Duration::ZERO..10 * SECOND));
-            let drawn = *random.choose(&[Fate::Goes, Fate::Crashes, Fate::Hangs(pause)]);
-            let fate = if work.id.task == TaskId::Publish { Fate::Goes } else { drawn };
-            Call { takes: 100 * MS, fate }
+            let drawn =
+                *random.choose(&[Outcome::Succeeds, Outcome::Crashes, Outcome::Hangs(pause)]);
+            let outcome = if work.id.task == TaskId::Publish { Outcome::Succeeds } else { drawn };
+            Call { takes: 100 * MS, outcome }
         });
-        drop(harness.crew(1, luck).keep(3));
+        drop(harness.pool(1, plan).keep(3));
         let id = harness.submit(&job(1, 8, 10, 1_000)).await;
         let verdict = harness.expect(id).await;
         assert!(verdict.handed_out.len() > 19, "no fault occurred");
@@ -43,7 +44,7 @@ async fn kill_leader(harness: &Harness) {
 #[test]
 fn finished_tasks_survive_leader_crash() {
     play(3, |harness| async move {
-        drop(harness.crew(1, takes(SECOND)).keep(3));
+        drop(harness.pool(1, takes(SECOND)).keep(3));
         let id = harness.submit(&job(1, 12, 12, 1)).await;
         for phase in [Phase::Map, Phase::Reduce] {
             let of_phase = |view: &mapreduce_example::coordinator::JobView| match phase {
@@ -71,7 +72,7 @@ fn finished_tasks_survive_leader_crash() {
 #[test]
 fn finished_tasks_survive_crash_of_all_nodes() {
     play(3, |harness| async move {
-        drop(harness.crew(2, takes(2 * SECOND)).keep(2));
+        drop(harness.pool(2, takes(2 * SECOND)).keep(2));
         let id = harness.submit(&job(1, 12, 4, 1)).await;
         harness.until(id, |view| view.summary.maps.done >= 3).await;
         let done = harness.view(id).await.summary.maps.done;
@@ -92,7 +93,7 @@ fn finished_tasks_survive_crash_of_all_nodes() {
 fn worker_continues_tasks_without_coordinator() {
     for seconds in [20, 55] {
         play(1, move |harness| async move {
-            drop(harness.crew(2, takes(seconds * SECOND)).keep(2));
+            drop(harness.pool(2, takes(seconds * SECOND)).keep(2));
             let id = harness.submit(&job(1, 4, 1, 1)).await;
             harness.until(id, |view| view.running.len() == 4).await;
             let leader = harness.cluster.wait_for_leader().await;
@@ -113,11 +114,13 @@ fn worker_continues_tasks_without_coordinator() {
 #[test]
 fn slow_task_gets_backup_attempt() {
     play(1, |harness| async move {
-        let luck = |work: &Work| match (work.id.task, work.id.attempt) {
-            (TaskId::Map(3), Attempt(1)) => Call { takes: 300 * SECOND, fate: Fate::Goes },
-            _ => Call { takes: SECOND, fate: Fate::Goes },
+        let plan = |work: &Work| match (work.id.task, work.id.attempt) {
+            (TaskId::Map(3), Attempt(1)) => {
+                Call { takes: 300 * SECOND, outcome: Outcome::Succeeds }
+            }
+            _ => Call { takes: SECOND, outcome: Outcome::Succeeds },
         };
-        drop(harness.crew(1, luck).keep(2));
+        drop(harness.pool(1, plan).keep(2));
         let id = harness.submit(&job(1, 6, 2, 1)).await;
         let begun = harness.now();
         harness.expect(id).await;
@@ -136,12 +139,12 @@ fn slow_task_gets_backup_attempt() {
 #[test]
 fn only_lost_map_task_runs_again() {
     play(1, |harness| async move {
-        let luck = |work: &Work| {
+        let plan = |work: &Work| {
             let loses = (work.id.task, work.id.attempt) == (TaskId::Reduce(1), Attempt(1));
-            let fate = if loses { Fate::Loses } else { Fate::Goes };
-            Call { takes: SECOND, fate }
+            let outcome = if loses { Outcome::Loses } else { Outcome::Succeeds };
+            Call { takes: SECOND, outcome }
         };
-        drop(harness.crew(1, luck).keep(2));
+        drop(harness.pool(1, plan).keep(2));
         let id = harness.submit(&job(1, 4, 3, 1)).await;
         let verdict = harness.expect(id).await;
         assert_eq!(harness.store.lost(), 1);
@@ -156,11 +159,11 @@ fn cancelled_job_stops_and_frees_its_workers() {
     play(3, |harness| async move {
         let long = job(1, 4, 1, 1);
         let long_job = long.clone();
-        let luck = move |work: &Work| match *work.spec == long_job {
-            true => Call { takes: 3600 * SECOND, fate: Fate::Goes },
-            false => Call { takes: 100 * MS, fate: Fate::Goes },
+        let plan = move |work: &Work| match *work.spec == long_job {
+            true => Call { takes: 3600 * SECOND, outcome: Outcome::Succeeds },
+            false => Call { takes: 100 * MS, outcome: Outcome::Succeeds },
         };
-        drop(harness.crew(2, luck).keep(2));
+        drop(harness.pool(2, plan).keep(2));
         let first = harness.submit(&long).await;
         harness.until(first, |view| view.running.len() == 4).await;
         harness.clerk.cancel(first).await.unwrap();
@@ -179,12 +182,12 @@ fn repeated_task_failure_fails_only_its_job() {
     play(1, |harness| async move {
         let bad = job(1, 3, 1, 3);
         let bad_job = bad.clone();
-        let luck = move |work: &Work| {
+        let plan = move |work: &Work| {
             let fails = *work.spec == bad_job && work.id.task == TaskId::Map(1);
-            let fate = if fails { Fate::Fails } else { Fate::Goes };
-            Call { takes: 200 * MS, fate }
+            let outcome = if fails { Outcome::Fails } else { Outcome::Succeeds };
+            Call { takes: 200 * MS, outcome }
         };
-        drop(harness.crew(1, luck).keep(2));
+        drop(harness.pool(1, plan).keep(2));
         let first = harness.submit(&bad).await;
         let second = harness.submit(&job(2, 3, 1, 3)).await;
         let JobState::Failed(why) = harness.end(first).await else {
@@ -202,8 +205,8 @@ fn repeated_task_failure_fails_only_its_job() {
 #[test]
 fn job_fails_quickly_when_all_calls_fail() {
     play(1, |harness| async move {
-        let fails = |_: &Work| Call { takes: SECOND, fate: Fate::Fails };
-        drop(harness.crew(1, fails).keep(3));
+        let fails = |_: &Work| Call { takes: SECOND, outcome: Outcome::Fails };
+        drop(harness.pool(1, fails).keep(3));
         let id = harness.submit(&job(1, 200, 1, 4)).await;
         let begun = harness.now();
         let JobState::Failed(why) = harness.end(id).await else { panic!("the job did not fail") };
@@ -217,7 +220,7 @@ fn job_fails_quickly_when_all_calls_fail() {
 #[test]
 fn broken_worker_fails_no_job() {
     play(1, |harness| async move {
-        drop(harness.crew(2, takes(300 * MS)).with_broken(0).keep(2));
+        drop(harness.pool(2, takes(300 * MS)).with_broken(0).keep(2));
         let specs = [job(1, 12, 4, 2), job(2, 1, 1, 2)];
         for spec in &specs {
             let id = harness.submit(spec).await;
@@ -232,12 +235,12 @@ fn broken_worker_fails_no_job() {
 #[test]
 fn several_broken_workers_fail_no_job() {
     play(1, |harness| async move {
-        let crew = harness.crew(1, takes(2 * SECOND));
-        drop(crew.keep(1));
+        let pool = harness.pool(1, takes(2 * SECOND));
+        drop(pool.keep(1));
         let id = harness.submit(&job(1, 8, 2, 4)).await;
         harness.until_begun(id).await;
         for number in 1..4 {
-            drop(crew.clone().with_broken(number).hire(number, 0));
+            drop(pool.clone().with_broken(number).start(number, 0));
         }
         let verdict = harness.expect(id).await;
         assert!(verdict.failures > 4, "the broken workers got too few tasks");
@@ -247,11 +250,12 @@ fn several_broken_workers_fail_no_job() {
 #[test]
 fn single_worker_retries_failed_tasks() {
     play(1, |harness| async move {
-        let luck = |work: &Work| {
-            let fate = if work.id.attempt < Attempt(3) { Fate::Fails } else { Fate::Goes };
-            Call { takes: 100 * MS, fate }
+        let plan = |work: &Work| {
+            let outcome =
+                if work.id.attempt < Attempt(3) { Outcome::Fails } else { Outcome::Succeeds };
+            Call { takes: 100 * MS, outcome }
         };
-        drop(harness.crew(1, luck).keep(1));
+        drop(harness.pool(1, plan).keep(1));
         let id = harness.submit(&job(1, 2, 1, 3)).await;
         let begun = harness.now();
         harness.expect(id).await;
@@ -266,13 +270,15 @@ fn single_worker_retries_failed_tasks() {
 #[test]
 fn worker_reports_hung_attempt_and_ends() {
     play(3, |harness| async move {
-        let luck = |work: &Work| match (work.id.task, work.id.attempt) {
-            (TaskId::Map(0), Attempt(1)) => Call { takes: SECOND, fate: Fate::Sticks },
-            (TaskId::Map(1), Attempt(1)) => Call { takes: 3600 * SECOND, fate: Fate::Goes },
-            _ => Call { takes: SECOND, fate: Fate::Goes },
+        let plan = |work: &Work| match (work.id.task, work.id.attempt) {
+            (TaskId::Map(0), Attempt(1)) => Call { takes: SECOND, outcome: Outcome::Sticks },
+            (TaskId::Map(1), Attempt(1)) => {
+                Call { takes: 3600 * SECOND, outcome: Outcome::Succeeds }
+            }
+            _ => Call { takes: SECOND, outcome: Outcome::Succeeds },
         };
-        let crew = harness.crew(2, luck).with_hang_max(30 * SECOND);
-        let (_, ended) = crew.hire(1, 0);
+        let pool = harness.pool(2, plan).with_hang_max(30 * SECOND);
+        let (_, ended) = pool.start(1, 0);
         let id = harness.submit(&job(1, 2, 1, 2)).await;
         let begun = harness.now();
         let patience = pin!(harness.sleep(TIME_LIMIT));
@@ -289,7 +295,7 @@ fn worker_reports_hung_attempt_and_ends() {
             "{view:?}"
         );
         assert_eq!(view.running, [], "the worker kept its other task");
-        drop(crew.hire(2, 0));
+        drop(pool.start(2, 0));
         harness.expect(id).await;
     });
 }
@@ -298,11 +304,11 @@ fn worker_reports_hung_attempt_and_ends() {
 #[test]
 fn job_succeeds_despite_occasional_hangs() {
     play(1, |harness| async move {
-        let luck = drawing(harness.random.fork("luck"), |random, _| {
-            let fate = *random.choose(&[Fate::Goes, Fate::Goes, Fate::Sticks]);
-            Call { takes: 100 * MS, fate }
+        let plan = drawing(harness.random.fork("luck"), |random, _| {
+            let outcome = *random.choose(&[Outcome::Succeeds, Outcome::Succeeds, Outcome::Sticks]);
+            Call { takes: 100 * MS, outcome }
         });
-        drop(harness.crew(2, luck).with_hang_max(5 * SECOND).keep(1));
+        drop(harness.pool(2, plan).with_hang_max(5 * SECOND).keep(1));
         let id = harness.submit(&job(1, 8, 4, 1_000)).await;
         let verdict = harness.expect(id).await;
         assert!(verdict.failures > 0, "no call hung");
@@ -314,8 +320,8 @@ fn job_succeeds_despite_occasional_hangs() {
 #[test]
 fn paused_single_worker_keeps_its_tasks() {
     play(1, |harness| async move {
-        let crew = harness.crew(2, takes(60 * SECOND));
-        let (sleeper, _ended) = crew.hire(1, 0);
+        let pool = harness.pool(2, takes(60 * SECOND));
+        let (sleeper, _ended) = pool.start(1, 0);
         let id = harness.submit(&job(1, 2, 1, 1)).await;
         harness.until_begun(id).await;
         for _ in 0..5 {
@@ -335,12 +341,12 @@ fn paused_single_worker_keeps_its_tasks() {
 #[test]
 fn paused_worker_loses_its_task_to_another() {
     play(3, |harness| async move {
-        let crew = harness.crew(1, takes(3 * SECOND));
-        let (sleeper, _ended) = crew.hire(1, 0);
+        let pool = harness.pool(1, takes(3 * SECOND));
+        let (sleeper, _ended) = pool.start(1, 0);
         let id = harness.submit(&job(1, 1, 1, 1)).await;
         harness.until_begun(id).await;
         harness.cluster.executor().pause(sleeper.process);
-        drop(crew.hire(2, 0));
+        drop(pool.start(2, 0));
         harness.sleep(7 * SECOND).await;
         harness.cluster.executor().resume(sleeper.process);
         let verdict = harness.expect(id).await;

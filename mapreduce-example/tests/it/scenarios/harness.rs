@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mapreduce_example::coordinator::{Clerk, Coordinator, JobState, JobView};
-use mapreduce_example::swarm::crew::Crew;
+use mapreduce_example::swarm::fake::{Call, CallRecord, Outcome, Store, sequentially};
 use mapreduce_example::swarm::judge::{Verdict, judge};
-use mapreduce_example::swarm::toy::{Call, Done, Fate, Store, sequentially};
+use mapreduce_example::swarm::pool::WorkerPool;
 use mapreduce_example::task::{JobId, JobSpec, TaskId, Work};
 use raft_rsm::ClientOptions;
 use raft_sim::{Cluster, Random, Simulation};
@@ -56,7 +56,7 @@ pub(super) fn play<F: Future<Output = ()> + Send + 'static>(
 
 /// Makes each task succeed after `duration`.
 pub(super) fn takes(duration: Duration) -> impl Fn(&Work) -> Call + Send + Sync + 'static {
-    move |_| Call { takes: duration, fate: Fate::Goes }
+    move |_| Call { takes: duration, outcome: Outcome::Succeeds }
 }
 
 impl Harness {
@@ -68,14 +68,14 @@ impl Harness {
         Harness { cluster, store: Store::default(), clerk, random, specs: Arc::default() }
     }
 
-    pub(super) fn crew(
+    pub(super) fn pool(
         &self,
         slots: u32,
-        luck: impl Fn(&Work) -> Call + Send + Sync + 'static,
-    ) -> Crew {
+        plan: impl Fn(&Work) -> Call + Send + Sync + 'static,
+    ) -> WorkerPool {
         let cluster = self.cluster.clone();
         let store = self.store.clone();
-        Crew::new(cluster, store, Arc::new(luck), self.random.fork("crew"), slots)
+        WorkerPool::new(cluster, store, Arc::new(plan), self.random.fork("crew"), slots)
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {
@@ -140,7 +140,7 @@ impl Harness {
     }
 
     /// Returns all started attempts at those tasks of the job for which `is_such` returns true.
-    pub(super) fn done(&self, job: JobId, is_such: impl Fn(TaskId) -> bool) -> Vec<Done> {
+    pub(super) fn done(&self, job: JobId, is_such: impl Fn(TaskId) -> bool) -> Vec<CallRecord> {
         let mut done = self.store.log();
         done.retain(|done| done.id.job == job && is_such(done.id.task));
         done
@@ -156,8 +156,8 @@ pub(super) fn is_reduce(task: TaskId) -> bool {
 }
 
 /// Returns whether two different workers ran successful attempts at the same time.
-pub(super) fn is_parallel(done: &[Done]) -> bool {
-    let meets = |one: &Done, other: &Done| {
+pub(super) fn is_parallel(done: &[CallRecord]) -> bool {
+    let meets = |one: &CallRecord, other: &CallRecord| {
         let (Some(one_end), Some(other_end)) = (one.written, other.written) else { return false };
         one.worker != other.worker && one.begun < other_end && other.begun < one_end
     };

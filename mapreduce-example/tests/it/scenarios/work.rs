@@ -3,7 +3,7 @@
 use futures::FutureExt;
 use futures::future::select_all;
 use mapreduce_example::coordinator::JobState;
-use mapreduce_example::swarm::toy::{Call, Fate, job};
+use mapreduce_example::swarm::fake::{Call, Outcome, job};
 use mapreduce_example::task::{Attempt, AttemptId, TaskId};
 use mapreduce_example::worker::Ended;
 
@@ -12,7 +12,7 @@ use super::harness::{MS, SECOND, is_map, is_parallel, is_reduce, play, takes};
 #[test]
 fn two_workers_map_at_the_same_time() {
     play(1, |harness| async move {
-        drop(harness.crew(1, takes(SECOND)).keep(2));
+        drop(harness.pool(1, takes(SECOND)).keep(2));
         let id = harness.submit(&job(1, 4, 1, 1)).await;
         harness.expect(id).await;
         assert!(is_parallel(&harness.done(id, is_map)));
@@ -22,7 +22,7 @@ fn two_workers_map_at_the_same_time() {
 #[test]
 fn two_workers_reduce_at_the_same_time() {
     play(1, |harness| async move {
-        drop(harness.crew(1, takes(SECOND)).keep(2));
+        drop(harness.pool(1, takes(SECOND)).keep(2));
         let id = harness.submit(&job(1, 1, 4, 1)).await;
         harness.expect(id).await;
         assert!(is_parallel(&harness.done(id, is_reduce)));
@@ -35,10 +35,10 @@ fn two_workers_reduce_at_the_same_time() {
 fn each_map_task_runs_once_without_faults() {
     play(3, |harness| async move {
         let slow = |work: &mapreduce_example::task::Work| match work.id.task {
-            TaskId::Map(map) => Call { takes: (3 + map % 3) * SECOND, fate: Fate::Goes },
+            TaskId::Map(map) => Call { takes: (3 + map % 3) * SECOND, outcome: Outcome::Succeeds },
             TaskId::Reduce(_) | TaskId::Publish => Call::default(),
         };
-        drop(harness.crew(1, slow).keep(4));
+        drop(harness.pool(1, slow).keep(4));
         let id = harness.submit(&job(1, 8, 10, 1)).await;
         harness.expect(id).await;
         let mut maps: Vec<AttemptId> =
@@ -54,10 +54,14 @@ fn each_map_task_runs_once_without_faults() {
 fn workers_end_only_after_output_is_final() {
     play(3, |harness| async move {
         let slow_end = |work: &mapreduce_example::task::Work| match work.id.task {
-            TaskId::Reduce(0) | TaskId::Publish => Call { takes: 8 * SECOND, fate: Fate::Goes },
-            TaskId::Map(_) | TaskId::Reduce(_) => Call { takes: 50 * MS, fate: Fate::Goes },
+            TaskId::Reduce(0) | TaskId::Publish => {
+                Call { takes: 8 * SECOND, outcome: Outcome::Succeeds }
+            }
+            TaskId::Map(_) | TaskId::Reduce(_) => {
+                Call { takes: 50 * MS, outcome: Outcome::Succeeds }
+            }
         };
-        let mut workers = harness.crew(1, slow_end).keep(3);
+        let mut workers = harness.pool(1, slow_end).keep(3);
         let id = harness.submit(&job(1, 8, 3, 1)).await;
         harness.clerk.close().await.unwrap();
         while !workers.is_empty() {
@@ -77,7 +81,7 @@ fn workers_end_only_after_output_is_final() {
 #[test]
 fn small_job_does_not_wait_for_large_job() {
     play(1, |harness| async move {
-        drop(harness.crew(1, takes(SECOND)).keep(2));
+        drop(harness.pool(1, takes(SECOND)).keep(2));
         let first = harness.submit(&job(1, 60, 1, 1)).await;
         harness.sleep(5 * SECOND).await;
         let second = harness.submit(&job(2, 2, 1, 1)).await;
@@ -95,7 +99,7 @@ fn small_job_does_not_wait_for_large_job() {
 #[test]
 fn small_job_does_not_wait_with_one_slot() {
     play(1, |harness| async move {
-        drop(harness.crew(1, takes(SECOND)).keep(1));
+        drop(harness.pool(1, takes(SECOND)).keep(1));
         let large = [job(1, 60, 1, 1), job(2, 60, 1, 1)];
         let mut ids = Vec::new();
         for spec in &large {
@@ -119,7 +123,7 @@ fn small_job_does_not_wait_with_one_slot() {
 #[test]
 fn small_tasks_need_few_commands() {
     play(1, |harness| async move {
-        drop(harness.crew(4, takes(MS)).keep(4));
+        drop(harness.pool(4, takes(MS)).keep(4));
         let id = harness.submit(&job(1, 600, 10, 1)).await;
         let verdict = harness.expect(id).await;
         assert_eq!(verdict.handed_out.len(), 611, "a task was handed out twice");
@@ -131,7 +135,7 @@ fn small_tasks_need_few_commands() {
 #[test]
 fn idle_workers_send_no_commands() {
     play(1, |harness| async move {
-        drop(harness.crew(1, takes(MS)).keep(5));
+        drop(harness.pool(1, takes(MS)).keep(5));
         harness.sleep(60 * SECOND).await;
         let commands = harness.cluster.told().iter().filter(|told| told.command.is_some()).count();
         assert_eq!(commands, 5);
@@ -148,13 +152,13 @@ fn idle_workers_send_no_commands() {
 #[test]
 fn stopped_worker_gives_back_tasks_at_once() {
     play(3, |harness| async move {
-        let crew = harness.crew(1, takes(2 * SECOND));
-        let (hand, ended) = crew.hire(1, 0);
+        let pool = harness.pool(1, takes(2 * SECOND));
+        let (worker, ended) = pool.start(1, 0);
         let id = harness.submit(&job(1, 1, 1, 1)).await;
         harness.until_begun(id).await;
-        hand.handle.stop();
+        worker.handle.stop();
         assert_eq!(ended.await, Ok(Ended::Stopped));
-        let (_, second) = crew.hire(2, 0);
+        let (_, second) = pool.start(2, 0);
         harness.expect(id).await;
         let maps = harness.done(id, is_map);
         assert!(
@@ -172,18 +176,20 @@ fn stopped_worker_gives_back_tasks_at_once() {
 fn stopped_worker_reports_finished_tasks() {
     for step in (0..80_u32).step_by(test_support::quick_or_full(3, 1)) {
         play(1, move |harness| async move {
-            let luck = |work: &mapreduce_example::task::Work| match work.id.task {
-                TaskId::Map(map) => Call { takes: 20 * MS + map * MS / 2, fate: Fate::Goes },
+            let plan = |work: &mapreduce_example::task::Work| match work.id.task {
+                TaskId::Map(map) => {
+                    Call { takes: 20 * MS + map * MS / 2, outcome: Outcome::Succeeds }
+                }
                 TaskId::Reduce(_) | TaskId::Publish => Call::default(),
             };
-            let crew = harness.crew(2, luck);
-            let (hand, ended) = crew.hire(1, 0);
+            let pool = harness.pool(2, plan);
+            let (worker, ended) = pool.start(1, 0);
             let id = harness.submit(&job(1, 2, 1, 1)).await;
             harness.until_begun(id).await;
             harness.sleep(step * MS / 4).await;
-            hand.handle.stop();
+            worker.handle.stop();
             assert_eq!(ended.await, Ok(Ended::Stopped));
-            drop(crew.hire(2, 0));
+            drop(pool.start(2, 0));
             harness.expect(id).await;
             let maps = harness.done(id, is_map);
             let again = maps.iter().filter(|done| done.worker == 2);
@@ -199,13 +205,13 @@ fn stopped_worker_reports_finished_tasks() {
 fn worker_stopped_during_request_keeps_no_tasks() {
     for milliseconds in 0..12_u32 {
         play(1, move |harness| async move {
-            let crew = harness.crew(1, takes(SECOND));
+            let pool = harness.pool(1, takes(SECOND));
             let id = harness.submit(&job(1, 1, 1, 1)).await;
-            let (hand, ended) = crew.hire(1, 0);
+            let (worker, ended) = pool.start(1, 0);
             harness.sleep(milliseconds * MS).await;
-            hand.handle.stop();
+            worker.handle.stop();
             assert_eq!(ended.await, Ok(Ended::Stopped));
-            let (_, _second) = crew.hire(2, 0);
+            let (_, _second) = pool.start(2, 0);
             let begun = harness.now();
             harness.expect(id).await;
             assert!(harness.now() - begun < 4 * SECOND, "the task waited until the lease expired");
@@ -218,10 +224,10 @@ fn worker_stops_without_coordinator() {
     play(1, |harness| async move {
         let leader = harness.cluster.wait_for_leader().await;
         harness.cluster.crash(leader, raft_sim::event::Crash::Killed);
-        let (hand, ended) = harness.crew(1, takes(SECOND)).hire(1, 0);
+        let (worker, ended) = harness.pool(1, takes(SECOND)).start(1, 0);
         harness.sleep(60 * SECOND).await;
         let begun = harness.now();
-        hand.handle.stop();
+        worker.handle.stop();
         assert_eq!(ended.await, Ok(Ended::Stopped));
         assert!(harness.now() - begun < 20 * SECOND);
         harness.cluster.start(leader);

@@ -1,4 +1,4 @@
-//! Detects files that are not text.
+//! Refuses files that have the signature of a format other than plain text.
 
 /// The signatures of unsupported file formats: the offset, the bytes at that offset, and the name
 /// of the format.
@@ -18,13 +18,8 @@ const OTHERS: [(usize, &[u8], &str); 13] = [
     (0, b"\0\0\xFE\xFF", "text in UTF-32"),
 ];
 
-/// Refuses a file that has the signature of another format.
-pub(super) fn check_signature(head: &[u8]) -> Result<(), String> {
+pub(super) fn check(head: &[u8]) -> Result<(), String> {
     let has = |at: usize, bytes| head.get(at..).is_some_and(|rest| rest.starts_with(bytes));
     let found = OTHERS.into_iter().find(|(at, bytes, _)| has(*at, bytes));
-    found.map_or(Ok(()), |(_, _, name)| Err(no_text(name)))
-}
-
-fn no_text(what: &str) -> String {
-    format!("it is no plain text: it seems to be {what}")
+    found.map_or(Ok(()), |(_, _, name)| Err(format!("it is no plain text: it seems to be {name}")))
 }

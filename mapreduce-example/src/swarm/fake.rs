@@ -72,16 +72,15 @@ pub struct Call {
     /// The duration of the call.
     pub takes: Duration,
     /// The outcome of the call.
-    pub fate: Fate,
+    pub outcome: Outcome,
 }
 
 /// The outcome of a call.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-#[doc(alias = "Outcome")]
-pub enum Fate {
+pub enum Outcome {
     /// The call succeeds.
     #[default]
-    Goes,
+    Succeeds,
     /// The call fails.
     Fails,
     /// The worker's process dies.
@@ -96,13 +95,11 @@ pub enum Fate {
 }
 
 /// A fault plan: the function that chooses the duration and the outcome of each call.
-#[doc(alias = "FaultPlan")]
-pub type Luck = Arc<dyn Fn(&Work) -> Call + Send + Sync>;
+pub type FaultPlan = Arc<dyn Fn(&Work) -> Call + Send + Sync>;
 
 /// The record of one call of an executor.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-#[doc(alias = "CallRecord")]
-pub struct Done {
+pub struct CallRecord {
     /// The attempt.
     pub id: AttemptId,
     /// The number of the worker. It stays the same when the worker restarts.
@@ -125,7 +122,7 @@ struct Shared {
     reduced: BTreeMap<(JobId, u32, Attempt), Sums>,
     published: BTreeMap<JobId, Sums>,
     lost: u64,
-    log: Vec<Done>,
+    log: Vec<CallRecord>,
 }
 
 impl Store {
@@ -137,7 +134,7 @@ impl Store {
 
     /// Returns all calls of executors, in the order of their starts.
     #[must_use]
-    pub fn log(&self) -> Vec<Done> {
+    pub fn log(&self) -> Vec<CallRecord> {
         self.lock().log.clone()
     }
 
@@ -201,45 +198,44 @@ impl Shared {
 }
 
 /// The fake executor of one worker. It can kill and pause the process of this worker.
-#[doc(alias = "FakeExecutor")]
-pub struct Toy {
+pub(crate) struct FakeExecutor {
     world: World,
     process: ProcessId,
     worker: u64,
     store: Store,
-    luck: Luck,
+    plan: FaultPlan,
 }
 
-impl Toy {
+impl FakeExecutor {
     pub(super) fn new(
         world: World,
         process: ProcessId,
         worker: u64,
         store: Store,
-        luck: Luck,
-    ) -> Toy {
-        Toy { world, process, worker, store, luck }
+        plan: FaultPlan,
+    ) -> FakeExecutor {
+        FakeExecutor { world, process, worker, store, plan }
     }
 
-    async fn suffer(&self, work: &Work, fate: Fate) -> Result<(), TaskError> {
+    async fn suffer(&self, work: &Work, outcome: Outcome) -> Result<(), TaskError> {
         let world = self.world.clone();
         let process = self.process;
-        match fate {
-            Fate::Goes => {}
-            Fate::Fails => return Err(TaskError::Failed(format!("{} is unlucky", work.id))),
-            Fate::Crashes => {
+        match outcome {
+            Outcome::Succeeds => {}
+            Outcome::Fails => return Err(TaskError::Failed(format!("{} is unlucky", work.id))),
+            Outcome::Crashes => {
                 self.world.call_at(self.world.now(), move || world.kill(process));
                 pending::<()>().await;
             }
-            Fate::Hangs(pause) => {
+            Outcome::Hangs(pause) => {
                 self.world.pause(process);
                 let resume = move || {
                     world.resume(process);
                 };
                 self.world.call_at(self.world.now() + pause, resume);
             }
-            Fate::Sticks => pending::<()>().await,
-            Fate::Loses => {
+            Outcome::Sticks => pending::<()>().await,
+            Outcome::Loses => {
                 let random = u64::from(work.id.attempt.0) * 7 + work.id.job.0;
                 self.store.lock().lose(work, random);
             }
@@ -249,27 +245,27 @@ impl Toy {
 }
 
 #[async_trait]
-impl Executor for Toy {
+impl Executor for FakeExecutor {
     async fn execute(&self, work: Work, stop: Arc<dyn Stop>) -> Result<Counts, TaskError> {
         let id = work.id;
         let worker = self.worker;
-        let Call { takes, fate } = (self.luck)(&work);
+        let Call { takes, outcome } = (self.plan)(&work);
         let entry = {
             let log = &mut self.store.lock().log;
-            log.push(Done { id, worker, begun: self.world.now(), written: None });
+            log.push(CallRecord { id, worker, begun: self.world.now(), written: None });
             log.len() - 1
         };
         let half = self.world.now() + takes / 2;
         let end = self.world.now() + takes;
-        let mut suffers = Some(fate);
+        let mut suffers = Some(outcome);
         while self.world.now() < end || suffers.is_some() {
             if stop.is_stopped() {
                 return Err(TaskError::Stopped);
             }
             if self.world.now() >= half
-                && let Some(fate) = suffers.take()
+                && let Some(outcome) = suffers.take()
             {
-                self.suffer(&work, fate).await?;
+                self.suffer(&work, outcome).await?;
             }
             let left = end.saturating_sub(self.world.now());
             self.world.sleep(left.min(LOOKS_EACH)).boxed().await;
