@@ -115,7 +115,7 @@ impl Writer {
         JoinSet::from_iter([async move {
             let began = Instant::now();
             let mut writes = JoinSet::new();
-            for number in 0_u32.. {
+            for number in 0..=u32::MAX {
                 let planned = Duration::from_secs_f64(f64::from(number) / rate);
                 match planned.checked_sub(began.elapsed()) {
                     Some(wait) => sleep(wait).await,
