@@ -146,10 +146,10 @@ fn moved_peer_is_dialled_at_reported_address(backend: &Backend) {
 
 fn newer_listed_address_replaces_reported_one(backend: &Backend) {
     let node = Node::start(backend, ONE, limits());
-    let said = HungPeer::listen(TWO);
-    let _peer = Raw::accepted(&node, peer_at(TWO, &said.address()));
-    wait_until(|| node.counters().connects == 1);
     let listed = Node::start(backend, TWO, limits());
+    let said = HungPeer::listen_as(TWO, listed.run());
+    let _peer = Raw::accepted_as(&node, peer_at(TWO, &said.address()), listed.run());
+    wait_until(|| node.counters().connects == 1);
     node.set_peers(&[(TWO, &listed)]);
     send_until_received(&node, &listed, 1, |term| packet_to(TWO, term));
 }
@@ -157,7 +157,7 @@ fn newer_listed_address_replaces_reported_one(backend: &Backend) {
 fn unreachable_address_alternates_with_other_one(backend: &Backend) {
     let node = Node::start(backend, ONE, limits());
     let two = Node::start(backend, TWO, limits());
-    let _peer = Raw::accepted(&node, peer_at(TWO, NOWHERE));
+    let _peer = Raw::accepted_as(&node, peer_at(TWO, NOWHERE), two.run());
     wait_until(|| node.counters().failed_dials > 0);
     node.set_peers(&[(TWO, &two)]);
     // Wait until node 2 has dialled the node back, because node 2 then reports its address. If this

@@ -429,7 +429,12 @@ pub(super) struct HungPeer {
 
 impl HungPeer {
     pub(super) fn listen(id: NodeId) -> HungPeer {
-        let peer = HungPeer::listen_unreachable(id);
+        HungPeer::listen_as(id, RunId(1))
+    }
+
+    /// Does the same as [`HungPeer::listen`], as the process with this run id.
+    pub(super) fn listen_as(id: NodeId, run: RunId) -> HungPeer {
+        let peer = HungPeer::start(id, run);
         peer.become_reachable();
         peer
     }
@@ -437,6 +442,10 @@ impl HungPeer {
     /// Starts a peer that closes all connections without a handshake, until
     /// [`HungPeer::become_reachable`] is called.
     pub(super) fn listen_unreachable(id: NodeId) -> HungPeer {
+        HungPeer::start(id, RunId(1))
+    }
+
+    fn start(id: NodeId, run: RunId) -> HungPeer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let is_reachable = Arc::new(AtomicBool::new(false));
@@ -455,7 +464,7 @@ impl HungPeer {
                 };
                 let mut body = BytesMut::new();
                 answer.encode(&mut body);
-                RunId(1).add_text(&mut body);
+                run.add_text(&mut body);
                 let len = u32::try_from(body.len()).unwrap();
                 let header = header(FrameKind::HelloAnswer, 0, len, &[&body]);
                 let _ = stream.write_all(&[&header[..], &body].concat());

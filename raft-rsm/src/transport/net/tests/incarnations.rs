@@ -83,7 +83,7 @@ fn address_from_excluded_incarnation_is_forgotten(backend: &Backend) {
     // No process listens at the address in the list, so the node uses the address that node 2
     // reports.
     node.set_members(&[Member::new(TWO, "127.0.0.1:1")]);
-    let _old = Raw::accepted(&node, hello_as(OLD, Some(old.address())));
+    let _old = Raw::accepted_as(&node, hello_as(OLD, Some(old.address())), old.run());
     wait_until(|| {
         node.send(packet_to(TWO, 1));
         old.terms().contains(&1)
