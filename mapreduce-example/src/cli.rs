@@ -24,6 +24,7 @@ use crate::data::TextOptions;
 use crate::generate::generate;
 use crate::job::Registry;
 use crate::process::{self, log_to_stderr};
+use crate::stdio::print_line;
 use crate::worker::{Ended, HANG_MAX};
 use crate::{run, stdio};
 
@@ -352,7 +353,7 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
         Action::Cancel(args) => jobs::cancel(args).await,
         Action::Close(args) => jobs::close(args).await,
         Action::Open(args) => jobs::open(args).await,
-        Action::Operator(command) => Ok(command.trial_machine(Coordinator::default).run().await?),
+        Action::Operator(command) => command.trial_machine(Coordinator::default).run().await,
         Action::Generate(args) => {
             let GenerateArgs { dir, files, bytes, seed, json } = args;
             let place = dir.display().to_string();
@@ -424,10 +425,6 @@ fn jobs_help(registry: &Registry) -> String {
         }
     }
     text + "\nEach worker reads the inputs and writes the results itself. Workers on several machines need access to the same data."
-}
-
-fn print_line(text: &str) -> Result<(), Failure> {
-    Ok(stdio::print_line(text)?)
 }
 
 fn cores() -> u32 {

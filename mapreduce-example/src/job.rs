@@ -91,7 +91,7 @@ pub trait Job: Sized + Send + Sync + 'static {
     /// Writes one line of the results, with its line end.
     ///
     /// # Errors
-    /// Returns the errors of `out`. A job reports its own errors with [`io::Error::other`].
+    /// Returns the errors of `out`. A job reports its own errors with `io::Error::other`.
     fn line(&self, key: &Self::Key, output: &Self::Output, out: &mut dyn Write) -> io::Result<()>;
 
     /// Compares two lines of the results, each without its line end. The job must write each partition's

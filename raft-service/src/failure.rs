@@ -58,7 +58,6 @@ impl Failure {
     }
 
     /// Prints the error on stderr, and returns its exit code.
-    #[must_use]
     pub fn report(self) -> ExitCode {
         tell_error(&with_hint(&self.message));
         finish();
@@ -66,7 +65,6 @@ impl Failure {
     }
 
     /// Returns the exit code: 1 for a refused request, 2 for wrong arguments or a missing resource.
-    #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.code())
     }

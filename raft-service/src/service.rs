@@ -58,7 +58,6 @@ Exit codes:
 
 /// Runs the program of a state machine, and returns its exit code. This is the short form of
 /// `Service::new(Node::new(machine)).run()`.
-#[must_use]
 pub fn run<M: StateMachine>(machine: M) -> ExitCode {
     Service::new(Node::new(machine)).run()
 }
@@ -324,14 +323,12 @@ impl Service {
 
     /// Runs the command line of the process on a new tokio runtime, and returns the exit code. Call
     /// this function from a `main` that is not `async`.
-    #[must_use]
     pub fn run(self) -> ExitCode {
         self.run_with(std::env::args_os())
     }
 
     /// Does the same as [`Service::run`] with the command line `args`. The first item is the name of
     /// the program.
-    #[must_use]
     pub fn run_with(self, args: impl IntoIterator<Item = OsString>) -> ExitCode {
         self.run_args(args.into_iter().collect())
     }

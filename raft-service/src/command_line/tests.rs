@@ -149,7 +149,7 @@ fn mistake_is_refused_with_its_place() {
         ("data = /var/lib", "expected TOML"),
         ("cluster = '1=a:1;2=b:2'", "expected ID=HOST:PORT"),
     ] {
-        let error = completed("node", &[], &format!("# a node\r\n{line}\r\n")).unwrap_err();
+        let error = completed("node", &[], format!("# a node\r\n{line}\r\n")).unwrap_err();
         assert!(error.contains("p.toml, line 2: ") && error.contains(problem), "{error}");
     }
     let error = completed("node", &[("RAFT_ID", "one")], "").unwrap_err();

@@ -8,31 +8,69 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 const LIBRARIES: [&str; 2] = ["raft-rsm", "raft-service"];
 const EXAMPLES: [&str; 3] = ["kv-example", "lock-example", "mapreduce-example"];
 
-static HIDDEN: LazyLock<Hidden> = LazyLock::new(Hidden::of_libraries);
-
 #[test]
 fn examples_name_no_hidden_item() {
+    let hidden = Hidden::of_libraries();
+    assert!(!hidden.items.is_empty(), "the search has found no hidden item");
     let mut problems = Vec::new();
     for example in EXAMPLES {
         let files = sources(&root().join(example));
         assert!(!files.is_empty(), "{example} has no sources");
         let own: BTreeSet<_> = files.values().flat_map(|text| methods(text)).collect();
         for (file, text) in &files {
-            let names = HIDDEN.named_in(text, &own);
+            let names = hidden.named_in(text, &own);
             problems.extend(names.iter().map(|name| format!("{}: {name}", file.display())));
         }
     }
     assert!(problems.is_empty(), "the examples use hidden items:\n{}", problems.join("\n"));
 }
 
+/// A made-up source of `raft-service`, with a hidden item of each kind.
+const SERVICE: &str = "\
+#[doc(hidden)]
+pub mod parts;
+#[doc(hidden)]
+pub mod head;
+#[doc(hidden)]
+pub fn seconds(text: &str) {}
+#[doc(hidden)]
+pub use self::routes::Extras;
+#[doc(hidden)]
+pub enum Consistency {}
+impl HttpError {
+    #[doc(hidden)]
+    pub fn no_memory() -> HttpError {}
+    #[doc(hidden)]
+    pub fn bad(code: &str) -> HttpError {}
+}
+impl ClientArgs {
+    #[doc(hidden)]
+    pub fn connect_capped<M>(&self) {}
+}
+";
+
+/// Like [`SERVICE`], for `raft-rsm`.
+const RSM: &str = "\
+#[doc(hidden)]
+pub struct Quoted;
+#[doc(hidden)]
+pub enum Trouble {}
+pub struct Status {
+    #[doc(hidden)]
+    pub named_voters: Vec<NodeId>,
+}
+";
+
 #[test]
 fn search_finds_each_way_to_name_a_hidden_item() {
-    let finds = |code| !HIDDEN.named_in(code, &BTreeSet::new()).is_empty();
+    let mut hidden = Hidden::default();
+    hidden.add_file("raft_service", SERVICE, &mut BTreeSet::new());
+    hidden.add_file("raft_rsm", RSM, &mut BTreeSet::new());
+    let finds = |code| !hidden.named_in(code, &BTreeSet::new()).is_empty();
     for code in [
         "use raft_service::parts::Process;",
         "use raft_service::{Node, http::{Json, head::only}};",
