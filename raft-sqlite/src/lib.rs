@@ -29,7 +29,7 @@
 //!     }
 //! }
 //!
-//! // A program passes the machine to `raft_service::run` or to `raft_rsm::serve` instead.
+//! // A program passes the machine to `raft_service::run` or to `ServeOptions::serve` instead.
 //! let cluster = TestCluster::start(3, Sqlite::<Names>::default);
 //! let client = cluster.client();
 //! assert_eq!(block_on(client.propose(&"Ada".to_owned()))?, Ok(1));

@@ -1,4 +1,4 @@
-//! The store of `kv-example` on plain threads, as `raft_rsm::serve` runs it.
+//! The store of `kv-example` on plain threads, as `ServeOptions` runs it by default.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 
 use raft_rsm::host::{GroupId, HostOptions};
 use raft_rsm::testing::{Counter, TestCluster};
-use raft_rsm::{Begin, Cluster, ClusterId, Context, NodeId};
+use raft_rsm::{Begin, Cluster, ClusterId, ConnectOptions, Context, NodeId, ServeOptions};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use tokio::net::TcpListener;
@@ -61,8 +61,8 @@ async fn run_node() -> Outcome {
     let dir = tempfile::tempdir()?;
     let cluster = one_member()?;
     let machine = Sqlite::<Numbers>::default();
-    let raft = raft_rsm::serve(&cluster, ID, dir.path(), Begin::Anew, machine).await?;
-    let client = raft_rsm::connect::<Sqlite<Numbers>>(&cluster);
+    let raft = ServeOptions::new(&cluster, ID, dir.path(), Begin::Anew).serve(machine).await?;
+    let client = ConnectOptions::new(&cluster).connect::<Sqlite<Numbers>>();
     client.propose_once(b"first", &5).await??;
     assert_eq!(client.query(&()).await??, 5);
 

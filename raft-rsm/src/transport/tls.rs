@@ -86,7 +86,7 @@ const WARNINGS_MAX: usize = 8;
 /// it is removed from `ca.crt`, it stays trusted until `tls.crt` is replaced.
 ///
 /// ```no_run
-/// # use raft_rsm::{Begin, Cluster, NodeId, ServeOptions, StateMachine, connect_with_tls};
+/// # use raft_rsm::{Begin, Cluster, ConnectOptions, NodeId, ServeOptions, StateMachine};
 /// use raft_rsm::transport::Tls;
 ///
 /// # async fn start<M: StateMachine>(cluster: &Cluster, machine: M) -> Result<(), Box<dyn std::error::Error>> {
@@ -94,7 +94,7 @@ const WARNINGS_MAX: usize = 8;
 ///     .tls(Tls::open("certs/node1")?)
 ///     .serve(machine)
 ///     .await?;
-/// let client = connect_with_tls::<M>(cluster, Tls::open("certs/write")?);
+/// let client = ConnectOptions::new(cluster).tls(Tls::open("certs/write")?).connect::<M>();
 /// # Ok(())
 /// # }
 /// ```
