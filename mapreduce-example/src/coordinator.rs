@@ -31,7 +31,7 @@
 //! | `coordinator/suspects.rs` | the workers that may be broken |
 //! | `coordinator/attempts.rs` | the running attempts and their leases |
 //! | `coordinator/view.rs` | the answers to queries |
-//! | `coordinator/limits.rs` | [limits] and timeouts |
+//! | `coordinator/limits.rs` | limits and timeouts |
 //! | `coordinator/image.rs` | the snapshot format |
 //!
 //! # Rules
