@@ -77,7 +77,7 @@ async fn configuration(cluster: Cluster, machine: Counter) -> Done {
 }
 
 async fn tls(cluster: Cluster, id: NodeId, machine: Counter) -> Done {
-    use raft_rsm::Tls;
+    use raft_rsm::transport::Tls;
     // block docs/tls.md 1
     Ok(())
 }
