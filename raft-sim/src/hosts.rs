@@ -317,7 +317,7 @@ impl World {
         let verifies = lock(&self.verifying).contains(&id);
         let options =
             HostOptions::new(self.cluster_of(id), &list.join(",").parse().unwrap(), id, "/");
-        // The old program has no healing, so that a rollout also mixes hosts with and without it.
+        // Without healing at some hosts, the seeds also reach `group repair`.
         (if is_old || !self.setup.heals { options.without_healing() } else { options })
             .segment_bytes(self.setup.segment_bytes)
             .tail_bytes_max(self.setup.tail_bytes_max)

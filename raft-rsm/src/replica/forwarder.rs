@@ -459,7 +459,7 @@ impl<T> Forward<'_, T> {
                 self.handle.forwarder.congestion.answered(runtime.now().saturating_sub(began_at));
                 self.read_result(version, body)
             }
-            // The leader's release or its transport does not support forwarding.
+            // The leader's transport does not support forwarding.
             Ok(Err(Failure::Unreadable { .. })) => Err(not_leader()),
             Ok(Err(failure)) => Err(error_of(failure).into()),
             Err(_) => Err(Miss::Unreadable),

@@ -10,7 +10,7 @@ use raft_sqlite::Sqlite;
 use test_cluster::patient_client;
 
 use crate::sql::migrations;
-use crate::{Machine, apply, as_released};
+use crate::{Machine, apply, before_version_2};
 
 #[test]
 fn each_form_of_the_present_gives_the_date_of_the_entry() {
@@ -62,7 +62,7 @@ fn first_migration_waits_for_the_date() {
         time: Duration::ZERO,
     };
     let mut select = || machine.apply(&context, "SELECT at FROM events".to_owned());
-    assert!(as_released(&mut select).unwrap_err().message.contains("needs the date"));
+    assert!(before_version_2(&mut select).unwrap_err().message.contains("needs the date"));
     assert_eq!(select().unwrap(), "2025-01-01 00:00:00");
 }
 

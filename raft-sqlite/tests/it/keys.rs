@@ -4,7 +4,7 @@ use raft_rsm::{Database, StateMachine};
 use raft_sqlite::Sqlite;
 
 use crate::sql::{CONTEXT, assert_fails, migrations};
-use crate::{Machine, apply, as_released, before_version_3, query};
+use crate::{Machine, apply, before_version_2, before_version_3, query};
 
 const LATE: &str = "CREATE TABLE late (a, note REFERENCES notes DEFERRABLE INITIALLY DEFERRED)";
 const ORPHAN: &str = "INSERT INTO late VALUES (1, 99)";
@@ -34,7 +34,7 @@ fn violated_key_fails_a_command_that_drops_the_key() {
 #[test]
 fn command_creates_no_deferred_key_before_version_3() {
     let machine = &mut Machine::default();
-    as_released(|| assert_fails(machine, LATE, "deferred foreign key"));
+    before_version_2(|| assert_fails(machine, LATE, "deferred foreign key"));
     before_version_3(|| assert_fails(machine, LATE, "deferred foreign key"));
     assert_eq!(query(machine, "SELECT count(*) FROM sqlite_schema WHERE name = 'late'"), "0");
 }
@@ -43,6 +43,9 @@ fn command_creates_no_deferred_key_before_version_3() {
 fn deferred_key_of_a_migration_holds_in_a_new_cluster() {
     migrations!(Tree: "CREATE TABLE late (a PRIMARY KEY, parent REFERENCES late DEFERRABLE INITIALLY DEFERRED)");
     let machine = &mut Sqlite::<Tree>::default();
-    assert_eq!(as_released(|| machine.apply(&CONTEXT, ORPHAN.to_owned())).unwrap_err().code, 787);
+    assert_eq!(
+        before_version_2(|| machine.apply(&CONTEXT, ORPHAN.to_owned())).unwrap_err().code,
+        787
+    );
     machine.commit(b"frame").unwrap();
 }

@@ -147,7 +147,7 @@ fn apply(machine: &mut Machine, lines: &str) -> Result<String, SqlError> {
 }
 
 /// Calls `work` as a node does until version 2 of the library is in force.
-fn as_released<T>(work: impl FnOnce() -> T) -> T {
+fn before_version_2<T>(work: impl FnOnce() -> T) -> T {
     Rules { library: 0, date_offset: 0 }.apply_to(work)
 }
 

@@ -12,7 +12,7 @@ use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use test_support::assert_contains;
 
-use crate::{Machine, apply, as_released, on_disk, query, schema};
+use crate::{Machine, apply, before_version_2, on_disk, query, schema};
 
 #[track_caller]
 pub(crate) fn assert_fails(machine: &mut Machine, lines: &str, words: &str) {
@@ -39,7 +39,9 @@ fn functions_that_differ_fail_only_in_commands() {
         "sqlite_version()",
         "total_changes()",
     ] {
-        as_released(|| assert_fails(machine, &format!("SELECT {call}"), "differs between nodes"));
+        before_version_2(|| {
+            assert_fails(machine, &format!("SELECT {call}"), "differs between nodes")
+        });
         assert_eq!(query(machine, &format!("SELECT {call} NOT NULL")), "1", "{call}");
     }
 }
@@ -51,9 +53,11 @@ fn functions_that_differ_fail_in_defaults_views_and_triggers() {
         CREATE VIEW dice AS SELECT random()
         CREATE TRIGGER noted AFTER INSERT ON notes BEGIN SELECT date(new.text); END";
     apply(machine, schema).unwrap();
-    as_released(|| assert_fails(machine, "INSERT INTO events (name) VALUES (1)", "use log_time()"));
+    before_version_2(|| {
+        assert_fails(machine, "INSERT INTO events (name) VALUES (1)", "use log_time()")
+    });
     assert_fails(machine, "SELECT * FROM dice", "it is random");
-    as_released(|| {
+    before_version_2(|| {
         assert_fails(machine, "INSERT INTO notes (text) VALUES ('now')", "reads the clock")
     });
 }

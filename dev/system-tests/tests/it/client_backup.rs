@@ -154,11 +154,8 @@ fn node_limits_its_backups_and_their_chunks() {
 }
 
 #[test]
-fn released_node_and_other_storage_refuse_with_a_remedy() {
+fn storage_without_a_directory_refuses_with_a_remedy() {
     let site = started();
-    let released = client_of(site.leader(), |_| Some(vec![1, 77].into()));
-    assert!(back_up(&site, &released).unwrap_err().contains("upgrade the node"));
-
     let in_memory = test_cluster::MemoryCluster::new(1, Arc::new(ThreadRuntime::new()));
     let error = block_on(in_memory.client().back_up(ONE, &site.path("backup"), |_, _| ()));
     let Err(BackupError::Node { source, .. }) = error else { panic!("{error:?}") };

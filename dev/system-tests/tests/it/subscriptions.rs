@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -60,23 +60,17 @@ type Cluster = TestCluster<Table>;
 
 const ONE: NodeId = NodeId(1);
 
-/// Counts the calls of a client, and lets its nodes behave as those of a release without subscriptions.
+/// Counts the calls of a client.
 struct Observed {
     inner: Arc<dyn Connector>,
-    is_released: AtomicBool,
     calls: AtomicU64,
 }
 
 #[async_trait]
 impl Connector for Observed {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
-        const LAST_RELEASED_KIND: u8 = 15;
-        let mut request = request.to_vec();
-        if self.is_released.load(SeqCst) && request[1] & 0x7f > LAST_RELEASED_KIND {
-            request[1] |= 0x7f;
-        }
         self.calls.fetch_add(1, SeqCst);
-        self.inner.call(to, request.into(), wait).await
+        self.inner.call(to, request, wait).await
     }
 
     fn nodes(&self) -> Vec<NodeId> {
@@ -88,22 +82,17 @@ impl Connector for Observed {
     }
 }
 
-fn observed(cluster: &Cluster, is_released: bool) -> (Client<Table>, Arc<Observed>) {
+fn observed(cluster: &Cluster) -> (Client<Table>, Arc<Observed>) {
     let inner = cluster.network().connector();
     let calls = AtomicU64::new(0);
-    let connector = Arc::new(Observed { inner, is_released: is_released.into(), calls });
+    let connector = Arc::new(Observed { inner, calls });
     let runtime = Arc::new(ThreadRuntime::new());
     (Client::new(connector.clone(), runtime, patient_client()), connector)
 }
 
-/// Returns a subscription on the node 1, one on a client, and one on a client of a released node.
-fn all_kinds(cluster: &Cluster, query: &Query) -> [Subscription<u64>; 3] {
-    let released = observed(cluster, true).0;
-    [
-        cluster.node(ONE).subscribe(query),
-        cluster.client().subscribe(query),
-        released.subscribe(query),
-    ]
+/// Returns a subscription on the node 1, and one on a client.
+fn all_kinds(cluster: &Cluster, query: &Query) -> [Subscription<u64>; 2] {
+    [cluster.node(ONE).subscribe(query), cluster.client().subscribe(query)]
 }
 
 fn write(cluster: &Cluster, key: char, number: u64) -> LogIndex {
@@ -155,22 +144,20 @@ fn subscription_gives_current_answer_and_then_the_newest() {
 #[test]
 fn unchanged_answer_gives_no_item() {
     let cluster = Cluster::start(1, Table::default);
-    for (key, is_released) in [('a', false), ('b', true)] {
-        let (client, seen) = observed(&cluster, is_released);
-        let mut stream = client.subscribe(&Query::Get(key));
-        next(&cluster, &mut stream);
-        write(&cluster, key, 0);
-        is_silent_until(&cluster, &mut stream, &seen, seen.calls.load(SeqCst) * 2 + 1);
-        write(&cluster, key, 1);
-        assert_eq!(next(&cluster, &mut stream).0, 1);
-    }
+    let (client, seen) = observed(&cluster);
+    let mut stream = client.subscribe(&Query::Get('a'));
+    next(&cluster, &mut stream);
+    write(&cluster, 'a', 0);
+    is_silent_until(&cluster, &mut stream, &seen, seen.calls.load(SeqCst) * 2 + 1);
+    write(&cluster, 'a', 1);
+    assert_eq!(next(&cluster, &mut stream).0, 1);
 }
 
 #[test]
 fn idle_subscription_waits_at_the_node() {
     let cluster = Cluster::start(1, Table::default);
     write(&cluster, 'a', 1);
-    let (client, seen) = observed(&cluster, false);
+    let (client, seen) = observed(&cluster);
     let mut stream = client.subscribe(&Query::Get('a'));
     let began_at = std::time::Instant::now();
     next(&cluster, &mut stream);
@@ -209,7 +196,7 @@ fn resumed_subscription_gives_only_later_answers() {
     }
 
     // At the current index, the first poll learns which answer the subscriber has.
-    let (client, seen) = observed(&cluster, false);
+    let (client, seen) = observed(&cluster);
     let mut stream = client.subscribe(&Query::Get('a')).after(written);
     is_silent_until(&cluster, &mut stream, &seen, 2);
     write(&cluster, 'b', 1);
@@ -219,25 +206,9 @@ fn resumed_subscription_gives_only_later_answers() {
 }
 
 #[test]
-fn subscription_continues_across_upgrade_of_its_node() {
-    let cluster = Cluster::start(1, Table::default);
-    let (client, seen) = observed(&cluster, true);
-    let mut stream = client.subscribe(&Query::Get('a'));
-    let mut before = LogIndex::ZERO;
-    for number in 1..=4 {
-        seen.is_released.fetch_not(SeqCst);
-        write(&cluster, 'a', number);
-        let (answer, index) = next(&cluster, &mut stream);
-        assert!(answer == number && index > before, "{answer} at {index} after {before}");
-        before = index;
-    }
-}
-
-#[test]
 fn permanent_errors_end_the_stream() {
     let mut cluster = Cluster::start(1, Table::default);
-    let [on_node, on_client, _] = all_kinds(&cluster, &Query::Get('a'));
-    for stream in [on_node, on_client] {
+    for stream in all_kinds(&cluster, &Query::Get('a')) {
         let error = last_error(&cluster, stream.after(LogIndex(1000)));
         assert!(matches!(error, SubscriptionError::Ahead { after: LogIndex(1000), .. }), "{error}");
     }

@@ -1,6 +1,6 @@
 //! The host's own data about each group that it has, or once had. The shared log stores this data as the
 //! *group label*, encoded with postcard. So the order of the variants and fields is part of the on-disk
-//! format. Each release ignores the bytes after a [`Record`], so newer data follows there, and a host can still
+//! format. A reader ignores the bytes after a [`Record`], so newer data follows there, and a host can still
 //! be rolled back.
 
 use raft_core::{Configuration, Incarnation, NodeId};

@@ -108,10 +108,6 @@ impl Automatic {
         let connector = &*asker.running;
         let wait = self.patience;
         match request::<Configuration>(connector, leader.id, Kind::Rejoin, &member, wait).await {
-            Ok(Err(Failure::Unreadable { .. })) => {
-                "an operator: the program of the leader is too old to admit this node; add the node"
-                    .to_owned()
-            }
             Ok(Err(Failure::Membership(error @ MembershipError::Invalid { .. }))) => {
                 format!("the leader, which refuses to admit this node: {error}")
             }

@@ -33,7 +33,7 @@ on_each_runtime! {
     name_that_expires_within_the_call_is_not_repeated
     command_with_an_unreadable_answer_is_not_repeated
     refused_certificate_ends_the_call_at_once
-    released_leader_leads_to_not_leader_without_effect
+    leader_without_forwarding_gives_not_leader
     refusal_after_a_lost_answer_may_take_effect
     leader_of_another_incarnation_refuses_the_command
     waiting_commands_have_limits_and_end_at_shutdown
@@ -302,19 +302,19 @@ fn refused_certificate_ends_the_call_at_once(runtime: On) {
     assert_eq!(pair.count(), 0);
 }
 
-/// A released node does not know the kind of the request, which is its second byte.
-const RELEASED: Fault = Fault::Changes(1, 77);
+/// A transport without forwarding refuses the request like one of an unknown kind, which is its second byte.
+const UNREADABLE: Fault = Fault::Changes(1, 77);
 
-fn released_leader_leads_to_not_leader_without_effect(runtime: On) {
+fn leader_without_forwarding_gives_not_leader(runtime: On) {
     let pair = Pair::new(runtime, |_| ());
-    let refused = pair.cluster.block_on(pair.with(&[RELEASED]).propose(Command::Inc));
+    let refused = pair.cluster.block_on(pair.with(&[UNREADABLE]).propose(Command::Inc));
     assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(NodeId(1)) }));
     assert_eq!(pair.count(), 0);
 }
 
 fn refusal_after_a_lost_answer_may_take_effect(runtime: On) {
     let pair = Pair::new(runtime, |_| ());
-    let node = pair.with(&[Fault::LosesAnswer, RELEASED]);
+    let node = pair.with(&[Fault::LosesAnswer, UNREADABLE]);
     assert_eq!(pair.cluster.block_on(node.propose_once(b"a", Command::Inc)), Err(NO_ANSWER));
     assert_eq!(pair.count(), 1);
 }
@@ -322,7 +322,7 @@ fn refusal_after_a_lost_answer_may_take_effect(runtime: On) {
 fn leader_of_another_incarnation_refuses_the_command(runtime: On) {
     let pair = Pair::new(runtime, |_| ());
     // The fourth byte is the incarnation. The second fault ends the retries.
-    let node = pair.with(&[Fault::Changes(3, 99), RELEASED]);
+    let node = pair.with(&[Fault::Changes(3, 99), UNREADABLE]);
     let refused = pair.cluster.block_on(node.propose(Command::Inc));
     assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(NodeId(1)) }));
     assert_eq!(pair.count(), 0);

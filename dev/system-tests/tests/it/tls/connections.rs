@@ -27,7 +27,8 @@ on_both_transports! {
 }
 
 fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
-    let head = [b'R', b'f', kind, 0, body.len().try_into().unwrap(), 0, 0, 0];
+    let len = u8::try_from(body.len()).unwrap();
+    let head = [b'R', b'f', kind, len % 251 + 1, len, 0, 0, 0];
     let checksum = crc32fast::hash(&[&head, &[0; 8], body].concat());
     [&head[..], &checksum.to_le_bytes(), &[0; 8], body].concat()
 }

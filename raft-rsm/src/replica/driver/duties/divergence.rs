@@ -30,8 +30,8 @@ use crate::replica::program_check::UNREPEATABLE;
 use crate::status::Status;
 use crate::storage::baseline::Outvoted;
 
-/// How often a restarted node asks a member for its checksums. The pause doubles each time. A member of an earlier
-/// release never answers, and a member that is down asks by itself when it starts.
+/// How often a restarted node asks a member for its checksums. The pause doubles each time. A member that is down
+/// asks by itself when it starts.
 const QUESTIONS_MAX: u32 = 6;
 
 /// How long a node that still differs after a restart waits before it stops again, beyond one election timeout.
