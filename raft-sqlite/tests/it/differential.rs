@@ -260,7 +260,8 @@ fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut 
             }
             GENERATED.take();
         }
-        let command = Some(generator.command()).filter(|_| !skipped.contains(&index));
+        let generated = generator.command();
+        let command = (!skipped.contains(&index)).then_some(generated);
         history.extend(command.iter().map(|steps| format!("{index}: {steps:?}")));
         let command = command.unwrap_or_default();
         let [first, others @ ..] =
