@@ -134,7 +134,10 @@ fn writes_begin_no_catch_ups_on_a_returning_host() {
 
 #[test]
 fn returning_follower_needs_few_heartbeats() {
-    with_groups_in(Setup::plain(3), GROUPS, |world, groups| {
+    // Every follower must catch up from the log. A snapshot would need a further round.
+    let mut setup = Setup::plain(3);
+    setup.snapshot_log_bytes = 16 << 20;
+    with_groups_in(setup, GROUPS, |world, groups| {
         Box::pin(async move {
             let followed =
                 Vec::from_iter(groups.iter().copied().filter(|id| !leads(world, &[*id], ONE)));
