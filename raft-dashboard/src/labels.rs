@@ -1,11 +1,6 @@
-//! Texts that the page, the metrics and `raft-service` share: the names of roles and refusals, and
-//! warnings.
-
-use std::time::SystemTime;
+//! Texts that the page, the metrics and `raft-service` share: the names of roles and refusals.
 
 use raft_rsm::{CatchUp, NodeId, Role, Status};
-
-use crate::findings::of_tls;
 
 /// Returns how many messages and requests the node has refused, by reason. In a healthy cluster,
 /// these numbers do not grow.
@@ -60,14 +55,6 @@ pub fn catch_up_of<'s>(
     let leader = leaders.max_by_key(|status| status.term);
     let own = statuses.iter().find(|status| status.id == id);
     leader.into_iter().chain(own).flat_map(|status| &status.catching_up).find(|it| it.id == id)
-}
-
-/// Returns the warnings about a node's TLS. Each text lacks its subject: put the name of the node in front of
-/// the text.
-#[must_use]
-pub fn tls_warnings(status: &Status) -> Vec<String> {
-    let all = of_tls(status.tls.as_ref(), SystemTime::now()).into_iter();
-    all.map(|(_, problem, remedy)| format!("{problem}; {remedy}")).collect()
 }
 
 #[cfg(test)]
