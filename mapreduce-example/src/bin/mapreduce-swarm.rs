@@ -7,6 +7,7 @@ use mapreduce_example::coordinator::Coordinator;
 use mapreduce_example::swarm::Jobs;
 
 fn main() -> ExitCode {
-    let command = "cargo run --release -p mapreduce-example --features swarm --bin mapreduce-swarm --";
+    let command =
+        "cargo run --release -p mapreduce-example --features swarm --bin mapreduce-swarm --";
     raft_sim::cli::run(command, Coordinator::default, Jobs::default)
 }

@@ -267,8 +267,9 @@ impl Node<'_, '_> {
             let has_own_finding = self.judge.status(id).and_then(trial_failure).is_some();
             if status.version_waits_for.contains(&id) && !has_own_finding {
                 let version = status.version_known;
-                let problem =
-                    format!("node {reporter} cannot put version {version} in force without node {id}");
+                let problem = format!(
+                    "node {reporter} cannot put version {version} in force without node {id}"
+                );
                 let remedy = "run the same new program on both, without a version_max";
                 self.add(Kind::UpgradeWaits, reporter, &problem, remedy);
             }
