@@ -338,10 +338,6 @@ impl Options {
         if self.batch_delay_max > YEAR {
             warn("batch_delay_max is longer than a year, so a follower may not apply its entries");
         }
-        // The library's own entries, such as the one that opens a session, count as commands.
-        if core.limits.command_bytes_max < 64 {
-            warn("command_bytes_max is less than 64, so sessions and upgrades may fail");
-        }
     }
 
     /// Checks the options for a transport that carries packets of up to `packet_bytes_max` bytes.
@@ -351,6 +347,10 @@ impl Options {
         /// joint.
         const OTHER_BYTES: usize =
             16 * KIB + 2 * Configuration::MEMBERS_MAX * (Member::ADDRESS_BYTES_MAX + 32);
+        // The library's own entries count as commands, and no command can precede the one with the first versions.
+        if self.core.limits.command_bytes_max < 64 {
+            return Err("command_bytes_max is less than 64");
+        }
         let chunk_bytes = self.snapshot_chunk_bytes;
         if chunk_bytes == 0 {
             return Err("snapshot_chunk_bytes is 0");
@@ -407,6 +407,7 @@ mod tests {
     fn options_without_snapshot_transfer_are_refused() {
         for senseless in [
             options(|options| options.snapshot_chunk_bytes = 0),
+            options(|options| options.core.limits.command_bytes_max = 63),
             options(|options| options.snapshot_log_ratio = 0),
             options(|options| options.snapshots_sending_max = 0),
             options(|options| options.reads_at_once_max = 0),

@@ -186,7 +186,6 @@ fn causes_warning(name: &str, extreme: Extreme) -> bool {
         ".node.core.heartbeat_interval" => extreme == Extreme::One,
         ".limits.requests_inflight_max" => extreme == Extreme::Zero,
         ".node.request_timeout"
-        | ".node.core.limits.command_bytes_max"
         | ".limits.handshake_timeout"
         | ".limits.write_timeout"
         | ".limits.silence_max" => extreme != Extreme::Max,
@@ -379,7 +378,7 @@ fn node_starts_with_a_doubtful_value_and_warns() {
         let node = end_of(options.serve(Sum::<0>(0))).unwrap();
         let name = change.0.rsplit('.').next().unwrap();
         assert!(has_line(&["WARN", &format!("{name} is ")]), "{name}");
-        if !["request_timeout", "command_bytes_max"].contains(&name) {
+        if name != "request_timeout" {
             eventually(name, || end_of(node.propose(1)).ok());
         }
         end_of(node.shutdown());

@@ -286,7 +286,8 @@ impl IdentityCheck {
     fn report_wait(&mut self, state: &mut State) {
         let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
         let holders = self.check.failed_holders(state.node.last(), state.now);
-        let old_peer = self.old_peers.as_ref().and_then(|it| it.first_refused());
+        let old_peer =
+            self.old_peers.as_ref().and_then(|it| it.refused().find(|id| state.is_member(*id)));
         let wait = if self.has_forked {
             let text = "an operator: this node has led on an old copy of its data, from the time when it \
                         was the only voter; its writes since its start are not in the cluster; empty its \

@@ -206,7 +206,7 @@ impl Node {
         let dialler =
             Dialler::Peer { node: NodeId(99), incarnation: Incarnation(1), address: None };
         let mut raw = Raw::new(self);
-        raw.greet(&Hello { to: Some(self.id), dialler, ..PEER }, None);
+        raw.greet(&Hello { to: Some(self.id), dialler, ..PEER }, Some(RunId(1)));
         RunId::of_text(&raw.read_frame(FrameKind::HelloAnswer)[ANSWER_BYTES..]).unwrap()
     }
 

@@ -40,7 +40,7 @@ impl OldPeers {
         self.refuses(peer) || self.unchecked.contains(&peer)
     }
 
-    pub(super) fn first_refused(&self) -> Option<NodeId> {
-        self.refused.first().copied()
+    pub(super) fn refused(&self) -> impl Iterator<Item = NodeId> {
+        self.refused.iter().copied()
     }
 }
