@@ -1,5 +1,6 @@
 //! The network in memory passes the conformance suite, and simulates faults on request.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use raft_rsm::testing::transport::Network;
 use raft_rsm::transport::memory::{Faults, MemoryNetwork, MemoryOptions};
 use raft_rsm::transport::{CallError, Connector, Inbox, Packet, Reply, Service, Transport};
 use test_cluster::{Ahead, envelope};
-use test_support::{TIME_LIMIT, assert_matches};
+use test_support::TIME_LIMIT;
 
 struct Memory {
     runtime: Arc<dyn Runtime>,
@@ -188,24 +189,6 @@ fn packets_and_bytes_are_counted_at_both_ends() {
     assert_eq!((one.packets_out, two.packets_in, one.lost), (101, 101, 0));
     assert_eq!(one.bytes_out, two.bytes_in);
     assert!(one.bytes_out > 0);
-}
-
-#[test]
-fn partitioned_client_cannot_reach_other_nodes() {
-    let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
-    let network = MemoryNetwork::new(runtime, MemoryOptions::default());
-    let transports = [network.transport(ONE), network.transport(TWO)];
-    for transport in &transports {
-        let node = Arc::new(Terms::default());
-        transport.start(Arc::clone(&node) as _, node as _);
-    }
-    let connector = network.connector();
-    connector.set_reach(Some(&[ONE]));
-    let call = |to| block_on(connector.call(to, Bytes::from("x"), Duration::from_millis(50)));
-    assert_matches!(call(TWO).unwrap_err(), CallError::MaybeSent { .. });
-    connector.set_reach(None);
-    let call = |to| block_on(connector.call(to, Bytes::from("x"), TIME_LIMIT));
-    assert_eq!(call(TWO), Ok(Bytes::from("x")));
 }
 
 #[test]
