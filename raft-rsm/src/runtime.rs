@@ -125,9 +125,7 @@ pub async fn blocking<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, WorkLost> {
-    let (sender, receiver) = oneshot::channel();
-    runtime.spawn_blocking(name, with_result(work, sender));
-    receiver.await.ok().and_then(Result::ok).ok_or(WorkLost)
+    blocking_with_cause(runtime, name, work).await.map_err(|_| WorkLost)
 }
 
 /// Like [`blocking`], but the error has the message of a panic.

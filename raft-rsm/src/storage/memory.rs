@@ -217,9 +217,10 @@ impl SnapshotWriter for MemorySnapshotWriter {
     }
 }
 
-struct MemorySnapshotReader {
-    meta: SnapshotMeta,
-    image: Cursor<Bytes>,
+/// Reads a snapshot whose whole image is in memory.
+pub(crate) struct MemorySnapshotReader {
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) image: Cursor<Bytes>,
 }
 
 impl Read for MemorySnapshotReader {

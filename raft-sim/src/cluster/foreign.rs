@@ -19,8 +19,8 @@ use raft_rsm::transport::{
     BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service, TransportFactory,
 };
 use raft_rsm::{
-    Begin, ClusterId, Context, Identity, Options, Raft, Runtime, ServeError, ServeOptions,
-    SnapshotView, StartError, StateMachine, Status, Transport,
+    Begin, ClusterId, Identity, Options, Raft, Runtime, ServeError, ServeOptions, StartError,
+    Status, Transport,
 };
 
 use super::AnyCluster;
@@ -42,28 +42,6 @@ const COPY: &str = "copy:1";
 
 /// The pause between two commands that a foreign node proposes.
 const COMMAND_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The state machine of a foreign node.
-struct Stateless;
-
-impl StateMachine for Stateless {
-    type Command = ();
-    type Response = ();
-    type Query = ();
-    type Answer = ();
-
-    fn apply(&mut self, _: &Context, (): ()) {}
-
-    fn query(&self, (): ()) {}
-
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        Box::new(|_: &mut dyn io::Write| Ok(()))
-    }
-
-    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
-        Ok(())
-    }
-}
 
 /// The transport and the connector of a foreign node.
 struct Port {
@@ -131,7 +109,7 @@ impl AnyCluster {
             }
             let original = ToOriginal { cluster: cluster.clone(), id };
             let options = options.own_transport(original).runtime(runtime);
-            let started = options.serve_on(Stateless, fs, Arc::new(|_, it| it)).await;
+            let started = options.serve_on((), fs, Arc::new(|_, it| it)).await;
             let has_tried_to_listen = matches!(started, Err(ServeError::Bind(_)));
             // The copy must refuse to start, but it can detect the original only if the configuration on the
             // copied disk has the original's address. Without that address, a successful start is no
@@ -163,8 +141,7 @@ impl AnyCluster {
             let storage = Arc::new(storage);
             let transport = Arc::clone(&port);
             let clock = Arc::clone(&runtime);
-            let node =
-                Raft::start_with_connector(options, Stateless, storage, transport, runtime, port);
+            let node = Raft::start_with_connector(options, (), storage, transport, runtime, port);
             let node = node.await?;
             while node.status().running {
                 // Errors are ignored, because the proposal fails at each node but the leader.

@@ -6,7 +6,7 @@
 //! refers to it, and older files are removed only afterwards. In any other order, a crash could leave a
 //! compacted log without its snapshot.
 
-use std::io::{self, Cursor, Read, Seek, SeekFrom};
+use std::io::{self, Cursor};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
@@ -19,6 +19,7 @@ use super::space::Purpose;
 use crate::storage::background::remove_old_snapshot;
 use crate::storage::data_dir::{SNAPSHOTS, create_dirs};
 use crate::storage::fs::empty_if_missing;
+use crate::storage::memory::MemorySnapshotReader;
 use crate::storage::snapshots::{self, ImageWriter};
 use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
 use crate::sync::lock;
@@ -47,7 +48,8 @@ impl ReplicaStorage {
             // `None` means that the image has just moved to another segment. The loop then looks it up
             // again.
             if let Some(image) = self.log.segments.piece(&extent)? {
-                return Ok(Some(Box::new(Small { meta, image: Cursor::new(image) })));
+                let image = Cursor::new(image.into());
+                return Ok(Some(Box::new(MemorySnapshotReader { meta, image })));
             }
         }
         Ok(None)
@@ -172,32 +174,5 @@ impl Drop for Writer {
             // The replica retries the removal when it next starts.
             tracing::warn!(path = %path.display(), error = with_causes(&error), "cannot remove an unfinished snapshot");
         }
-    }
-}
-
-struct Small {
-    meta: SnapshotMeta,
-    image: Cursor<Vec<u8>>,
-}
-
-impl Read for Small {
-    fn read(&mut self, data: &mut [u8]) -> io::Result<usize> {
-        self.image.read(data)
-    }
-}
-
-impl Seek for Small {
-    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        self.image.seek(position)
-    }
-}
-
-impl SnapshotReader for Small {
-    fn meta(&self) -> &SnapshotMeta {
-        &self.meta
-    }
-
-    fn len_bytes(&self) -> u64 {
-        self.image.get_ref().len() as u64
     }
 }
