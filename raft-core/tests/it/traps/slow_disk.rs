@@ -213,14 +213,9 @@ fn next_target(leader: &mut Replica) -> u64 {
 }
 
 #[test]
-fn stalled_leader_tries_a_stalled_successor_only_once() {
-    let mut leader = stalled_leader_and_successor();
-    assert_eq!([next_target(&mut leader), next_target(&mut leader)], [2, 3]);
-}
-
-#[test]
 fn stalled_leader_follows_a_new_preference_after_a_failure() {
     let mut leader = stalled_leader_and_successor();
+    // The leader tries the stalled successor only once.
     assert_eq!([next_target(&mut leader), next_target(&mut leader)], [2, 3]);
     leader.node.prefer_successor(Some(NodeId(4)));
     assert_eq!(next_target(&mut leader), 4);

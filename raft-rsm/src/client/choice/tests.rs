@@ -199,12 +199,6 @@ const FOREIGN: At = At::Leader(OTHER);
 const OWN: At = At::Leader(OURS);
 
 #[test]
-fn client_uses_cluster_of_majority_although_it_is_slower() {
-    let (world, client) = World::new(&[FOREIGN, At::Slow(OURS), At::Slow(OURS)]);
-    assert_eq!(world.propose(&client), Ok(OURS));
-}
-
-#[test]
 fn call_to_one_node_does_not_reach_other_cluster() {
     let fresh = || World::new(&[FOREIGN, OWN, OWN]);
     let (world, client) = fresh();
@@ -279,7 +273,7 @@ fn client_stays_after_deadline_while_its_cluster_answers() {
 #[test]
 fn client_does_not_move_to_cluster_that_it_saw_as_foreign() {
     let (world, client) = World::new(&[FOREIGN, At::Slow(OURS), At::Slow(OURS)]);
-    assert_eq!(world.propose(&client), Ok(OURS));
+    assert_eq!(world.propose(&client), Ok(OURS), "the majority wins although it is slower");
     world.set(&[FOREIGN, At::Refusing, At::Refusing]);
     for _ in 0..3 {
         world.propose(&client).unwrap_err();

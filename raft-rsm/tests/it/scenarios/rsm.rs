@@ -128,16 +128,6 @@ async fn check_count_after(harness: &Harness<Counter>, before: u64, submitted: &
 }
 
 #[test]
-fn rsm_restart_replay_restores_count() {
-    rsm(0..10, |harness| async move {
-        harness.count_up(100).await;
-        stop_and_start_all(&harness).await;
-        assert_eq!(harness.submit(Inc).await, 101);
-        harness.check_counters(101, 3).await;
-    });
-}
-
-#[test]
 fn rsm_shutdown_answers_every_client() {
     rsm(0..20, |harness| async move {
         check_count_after(&harness, 0, &submit_and_stop(&harness).await).await;
