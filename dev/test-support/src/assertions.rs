@@ -10,14 +10,3 @@ pub fn assert_contains(value: &impl Display, parts: &[&str]) {
         assert!(text.contains(part), "{part:?} is missing in: {text}");
     }
 }
-
-/// Asserts that a value matches a pattern. The oldest supported Rust has no `std::assert_matches`.
-#[macro_export]
-macro_rules! assert_matches {
-    ($value:expr, $pattern:pat $(if $guard:expr)? $(,)?) => {
-        match $value {
-            $pattern $(if $guard)? => {}
-            ref other => panic!("{other:?} does not match {}", stringify!($pattern $(if $guard)?)),
-        }
-    };
-}

@@ -1,5 +1,6 @@
 //! Tests of what a clerk, the client of the store, returns when the answer to a request is lost.
 
+use std::assert_matches;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,7 @@ use raft_rsm::Client;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, TokioConnector};
 use test_cluster::{Loses, Lossy};
-use test_support::{TIME_LIMIT, assert_matches};
+use test_support::TIME_LIMIT;
 
 use crate::process::start_cluster;
 

@@ -6,8 +6,9 @@ mod losses;
 mod model;
 mod stragglers;
 
+use std::assert_matches;
+
 use raft_rsm::raft_core::Term;
-use test_support::assert_matches;
 
 use super::*;
 use crate::task::{Attempt, AttemptId, Counts, JobId, JobSpec, Split, TaskId};

@@ -97,6 +97,7 @@ pub(crate) async fn while_leading<F: Future<Output = ()>>(
 #[cfg(test)]
 mod tests {
     use std::future::pending;
+    use std::mem::DropGuard;
     use std::sync::Mutex;
 
     use futures::FutureExt;
@@ -113,22 +114,14 @@ mod tests {
         Handle::new(&options, status, intake, false)
     }
 
-    /// Logs the end of the work.
-    struct Running<'a>(&'a Mutex<Vec<String>>, u64);
-
-    impl Drop for Running<'_> {
-        fn drop(&mut self) {
-            self.0.lock().unwrap().push(format!("end {}", self.1));
-        }
-    }
-
     #[test]
     fn work_restarts_if_leadership_changes_between_polls() {
         let handle = handle();
         let log = &Mutex::new(Vec::new());
         let mut task = pin!(while_leading(&handle, |leadership| {
             log.lock().unwrap().push(format!("start {}", leadership.fencing_number()));
-            let running = Running(log, leadership.fencing_number());
+            let end = format!("end {}", leadership.fencing_number());
+            let running = DropGuard::new(end, |end| log.lock().unwrap().push(end));
             pending().map(move |()| drop(running))
         }));
         let mut poll_after = |numbers: &[Option<u64>]| {

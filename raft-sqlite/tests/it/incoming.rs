@@ -1,5 +1,6 @@
 //! A follower writes the pages of the leader's snapshot straight into its new database.
 
+use std::assert_matches;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery, Restore};
 use raft_rsm::{Begin, Database, NodeId, StateMachine, StopReason, block_on};
 use test_cluster::Site;
-use test_support::{assert_matches, eventually};
+use test_support::eventually;
 
 use crate::cluster::{Notes, new_cluster, stopped_site};
 use crate::{Machine, apply, on_disk, query};

@@ -1,24 +1,11 @@
 //! [`TokioRuntime`] passes the conformance suite.
 
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft_rsm::Runtime;
 use raft_rsm::runtime::TokioRuntime;
 
-fn multi_thread() -> Arc<dyn Runtime> {
-    static RUNTIME: OnceLock<tokio::runtime::Runtime> = OnceLock::new();
-    let runtime = RUNTIME.get_or_init(|| {
-        tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build()
-            .expect("a runtime")
-    });
-    Arc::new(TokioRuntime::new(runtime.handle().clone()))
-}
-
-raft_rsm::runtime_conformance!(multi_thread());
+raft_rsm::runtime_conformance!(crate::transport_tokio::runtime());
 
 #[test]
 fn current_needs_a_runtime() {

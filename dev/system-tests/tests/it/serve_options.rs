@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use raft_rsm::runtime::{Runtime, ThreadRuntime};
 use raft_rsm::storage::FileStorageOptions;
 use raft_rsm::storage::fs::StdFileSystem;
@@ -16,7 +15,7 @@ use raft_rsm::{
 };
 use test_cluster::{Command, Counter, Kind, Site, connect_options, patient, snapshots_of};
 
-use crate::fakes::Identifying;
+use crate::fakes::{Hooked, Identifying};
 
 /// Returns a cluster of one node with a free port.
 fn alone() -> Cluster {
@@ -78,40 +77,16 @@ fn failed_first_start_can_be_repeated() {
     site.begin(1, Begin::Anew);
 }
 
-/// A runtime that holds a port until its first sleep.
-struct HoldingPort {
-    port: Mutex<Option<TcpListener>>,
-    threads: ThreadRuntime,
-}
-
-impl Runtime for HoldingPort {
-    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
-        self.threads.spawn(name, task);
-    }
-
-    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
-        self.threads.spawn_blocking(name, work);
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        *self.port.lock().expect("not poisoned") = None;
-        self.threads.sleep(duration)
-    }
-
-    fn now(&self) -> Duration {
-        self.threads.now()
-    }
-
-    fn random(&self) -> u64 {
-        self.threads.random()
-    }
-}
-
 #[test]
 fn start_waits_for_a_port_that_is_being_released() {
     let mut site = stopped();
-    let port = TcpListener::bind(site.address(1)).expect("free");
-    let runtime = HoldingPort { port: Mutex::new(Some(port)), threads: ThreadRuntime::new() };
+    let port = Mutex::new(Some(TcpListener::bind(site.address(1)).expect("free")));
+    let threads = Arc::new(ThreadRuntime::new());
+    // The first sleep releases the port.
+    let runtime = Hooked::new(threads.clone()).with_sleep(move |duration| {
+        *port.lock().expect("not poisoned") = None;
+        threads.sleep(duration)
+    });
     site.serve(1, site.begin_options(1, Begin::Anew).runtime(Arc::new(runtime))).expect("served");
 }
 

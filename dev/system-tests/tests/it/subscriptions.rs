@@ -2,18 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::TestCluster;
-use raft_rsm::transport::{CallError, Connector};
 use raft_rsm::{Client, Context, LogIndex, NodeId, StateMachine, Subscription, SubscriptionError};
 use serde::{Deserialize, Serialize};
 use test_cluster::{patient_client, snapshots_of};
+
+use crate::fakes::FnConnector;
 
 /// Numbers by key, each with the index of its latest write.
 #[derive(Default)]
@@ -60,32 +58,10 @@ type Cluster = TestCluster<Table>;
 
 const ONE: NodeId = NodeId(1);
 
-/// Counts the calls of a client.
-struct Observed {
-    inner: Arc<dyn Connector>,
-    calls: AtomicU64,
-}
-
-#[async_trait]
-impl Connector for Observed {
-    async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
-        self.calls.fetch_add(1, SeqCst);
-        self.inner.call(to, request, wait).await
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.inner.nodes()
-    }
-
-    fn wants_to_learn(&self) -> bool {
-        false
-    }
-}
-
-fn observed(cluster: &Cluster) -> (Client<Table>, Arc<Observed>) {
-    let inner = cluster.network().connector();
-    let calls = AtomicU64::new(0);
-    let connector = Arc::new(Observed { inner, calls });
+/// Returns a client, and its connector, which records the calls.
+fn observed(cluster: &Cluster) -> (Client<Table>, Arc<FnConnector>) {
+    let unchanged = FnConnector::forwarding(cluster.network().connector(), |_, call| Ok(call));
+    let connector = Arc::new(unchanged.without_learning());
     let runtime = Arc::new(ThreadRuntime::new());
     (Client::new(connector.clone(), runtime, patient_client()), connector)
 }
@@ -119,10 +95,15 @@ fn last_error(cluster: &Cluster, stream: Subscription<u64>) -> SubscriptionError
 
 /// Polls the stream until the client has made this many calls in all, and expects no item.
 #[track_caller]
-fn is_silent_until(cluster: &Cluster, stream: &mut Subscription<u64>, seen: &Observed, calls: u64) {
+fn is_silent_until(
+    cluster: &Cluster,
+    stream: &mut Subscription<u64>,
+    seen: &FnConnector,
+    calls: usize,
+) {
     cluster.wait_until("further polls", || {
         assert_eq!(stream.next().now_or_never(), None);
-        seen.calls.load(SeqCst) >= calls
+        seen.called().len() >= calls
     });
 }
 
@@ -148,7 +129,7 @@ fn unchanged_answer_gives_no_item() {
     let mut stream = client.subscribe(&Query::Get('a'));
     next(&cluster, &mut stream);
     write(&cluster, 'a', 0);
-    is_silent_until(&cluster, &mut stream, &seen, seen.calls.load(SeqCst) * 2 + 1);
+    is_silent_until(&cluster, &mut stream, &seen, seen.called().len() * 2 + 1);
     write(&cluster, 'a', 1);
     assert_eq!(next(&cluster, &mut stream).0, 1);
 }
@@ -166,7 +147,7 @@ fn idle_subscription_waits_at_the_node() {
         assert_eq!(stream.next().now_or_never(), None);
         cluster.wait_for("a query", cluster.client().query(&Query::Get('a'))).unwrap();
     }
-    assert!(seen.calls.load(SeqCst) <= 3 + 2 * began_at.elapsed().as_secs());
+    assert!(seen.called().len() as u64 <= 3 + 2 * began_at.elapsed().as_secs());
 }
 
 #[test]

@@ -1,11 +1,9 @@
 //! The recipes of the guide.
 
-use std::io::{self, Read};
-
-use raft_rsm::{Begin, Context, SelfDescribing, SnapshotView, StateMachine, block_on};
+use raft_rsm::{Begin, Context, SelfDescribing, StateMachine, block_on};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use test_cluster::{Kind, Site};
+use test_cluster::{Kind, Site, snapshots_of};
 use tokio::runtime::Handle;
 
 /// Stores a message of prost as its bytes.
@@ -76,13 +74,7 @@ impl<C: Serialize + DeserializeOwned + Send + Sync + 'static> StateMachine for E
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::checked_snapshot_of(&())
-    }
-
-    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
-        Ok(())
-    }
+    snapshots_of!(());
 }
 
 /// Sends the command to a node on tokio, repeats it with a decoded copy, and returns the response.

@@ -1,5 +1,6 @@
 //! Tests of the fenced lock.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use lock_example::fenced::AcquireError;
 use raft_sim::NodeSetup;
 use raft_sim::event::{Crash, Site};
 use raft_sim::network::Conditions;
-use test_support::assert_matches;
 
 use super::harness::{
     Harness, MS, SECOND, TIME_LIMIT, TestClient, assert_growing, play, play_with,

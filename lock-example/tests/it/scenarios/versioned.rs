@@ -1,12 +1,12 @@
 //! Tests of the versioned lock.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 
 use futures::future::{Either, join_all, select};
 use lock_example::versioned::AcquireError;
 use raft_sim::event::Site;
 use raft_sim::network::Conditions;
-use test_support::assert_matches;
 
 use super::harness::{Harness, MS, SECOND, TIME_LIMIT, play};
 

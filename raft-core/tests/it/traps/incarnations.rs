@@ -2,12 +2,13 @@
 //! starts with an empty disk, which has a new id, the incarnation. The tests show which incarnation
 //! of a node may vote and acknowledge entries.
 
+use std::assert_matches;
+
 use raft_core::{
     ChangeError, ChangeFailed, ChangeOutcome, Configuration, Entry, Envelope, HardState,
     Incarnation, Input, Lease, LogIndex, Member, Message, Node, NodeId, Options, Payload,
     RestoreError, Restored, Role, Term,
 };
-use test_support::assert_matches;
 
 use crate::harness::*;
 use crate::members::*;

@@ -6,11 +6,11 @@ mod conformance;
 mod disk;
 mod story;
 
+use std::assert_matches;
 use std::io::ErrorKind;
 
 use futures::executor::block_on;
 use raft_core::{Entry, EntryId, LogIndex, Term};
-use test_support::assert_matches;
 
 use self::disk::TestDisk;
 use self::story::{Host, SEGMENT_BYTES, Story, View, Views, members, write_of};

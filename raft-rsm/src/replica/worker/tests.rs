@@ -3,12 +3,11 @@
 //! `shuttle` runs the tests of the hand-overs with many orders of their threads. Their clock stands still, so
 //! no timer makes up for a lost wake-up. Such a test would wait for ever, which `shuttle` reports as a deadlock.
 
-use std::future::{pending, poll_fn, ready};
+use std::future::{pending, poll_fn};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use raft_core::{Configuration, NodeId};
 use shuttle::future::block_on;
@@ -23,41 +22,30 @@ use crate::storage::MemoryStorage;
 use crate::sync::interleavings::explore;
 use crate::sync::lock;
 use crate::testing::Counter;
-use crate::testing::fakes::NoPeers;
+use crate::testing::fakes::{Hooked, Inline, Manual, NoPeers};
 use crate::{Options, Raft, Runtime, StopReason};
 
 const ORDERS: usize = 300;
 const ID: NodeId = NodeId(1);
 
-/// A runtime with a thread for each task.
-struct World;
-
-impl Runtime for World {
-    fn spawn(&self, _: &str, task: BoxFuture<'static, ()>) {
-        thread::spawn(|| block_on(task));
-    }
-
-    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
-        thread::spawn(work);
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        if duration.is_zero() { ready(()).boxed() } else { pending().boxed() }
-    }
-
-    fn now(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn random(&self) -> u64 {
-        0
-    }
+/// Returns a runtime with a thread for each task.
+fn threads() -> Arc<dyn Runtime> {
+    let runtime = Hooked::new(Arc::new(Manual::default()))
+        .on_task(|_, task| {
+            thread::spawn(|| block_on(task));
+            None
+        })
+        .on_work(|_, work| {
+            thread::spawn(work);
+            None
+        });
+    Arc::new(runtime)
 }
 
 /// Starts a sole voter, and waits until it leads.
 async fn start(worker: WorkerHandle) -> Raft<Counter> {
     let options = Options { batch_delay_max: Duration::ZERO, ..Options::new(ID) };
-    let runtime: Arc<dyn Runtime> = Arc::new(World);
+    let runtime = threads();
     let storage = Arc::new(MemoryStorage::new(Configuration::new([ID], [])));
     let machine = Counter::default();
     let mut starting = Starting::on_worker(options, &machine, &runtime, worker, None).unwrap();
@@ -88,7 +76,7 @@ fn use_replica(worker: WorkerHandle) {
 
 /// Runs three replicas on one worker. The third one may get the slot of one that has stopped.
 fn use_replicas(run: fn(Worker)) {
-    let (worker, handle) = Worker::new(Arc::new(World));
+    let (worker, handle) = Worker::new(threads());
     let worker = thread::spawn(move || run(worker));
     let other = handle.clone();
     let other = thread::spawn(move || use_replica(other));
@@ -135,40 +123,8 @@ fn exploration_finds_a_planted_lost_wake_up() {
     explore(ORDERS, || use_replicas(run));
 }
 
-/// A runtime whose timers never fire, like those that stand still during a suspension of the machine.
-#[derive(Default)]
-struct Suspended {
-    now: Mutex<Duration>,
-    /// When the latest timer should fire.
-    fires_at: Mutex<Duration>,
-}
-
-impl Runtime for Suspended {
-    fn spawn(&self, name: &str, _: BoxFuture<'static, ()>) {
-        panic!("a follower without peers needs no task, but has started '{name}'");
-    }
-
-    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
-        work();
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        *lock(&self.fires_at) = self.now() + duration;
-        pending().boxed()
-    }
-
-    fn now(&self) -> Duration {
-        *lock(&self.now)
-    }
-
-    fn random(&self) -> u64 {
-        0
-    }
-}
-
 /// Returns a worker with one replica, which never hears from the other voter. Also returns the replica's handle.
-fn lone_follower(clock: &Arc<Suspended>) -> (Worker, Raft<Counter>) {
-    let runtime: Arc<dyn Runtime> = Arc::clone(clock) as _;
+fn lone_follower(runtime: Arc<dyn Runtime>) -> (Worker, Raft<Counter>) {
     let (worker, handle) = Worker::new(Arc::clone(&runtime));
     let storage = Arc::new(MemoryStorage::new(Configuration::new([ID, NodeId(2)], [])));
     let machine = Counter::default();
@@ -182,14 +138,24 @@ fn lone_follower(clock: &Arc<Suspended>) -> (Worker, Raft<Counter>) {
 #[test]
 fn worker_replaces_a_timer_that_is_behind_the_clock() {
     const HOUR: Duration = Duration::from_secs(3600);
-    let clock = Arc::new(Suspended::default());
-    let (mut worker, _raft) = lone_follower(&clock);
+    let clock = Arc::new(Inline::default());
+    let fires_at = Arc::new(Mutex::new(Duration::ZERO));
+    // The timers never fire, like those that stand still during a suspension of the machine.
+    let suspended = Hooked::new(clock.clone()).forbid_tasks().with_sleep({
+        let clock = Arc::clone(&clock);
+        let fires_at = Arc::clone(&fires_at);
+        move |duration| {
+            *lock(&fires_at) = clock.now() + duration;
+            pending().boxed()
+        }
+    });
+    let (mut worker, _raft) = lone_follower(Arc::new(suspended));
     let cx = &mut Context::from_waker(Waker::noop());
     assert!(worker.poll(cx).is_pending());
-    assert!(*lock(&clock.fires_at) < HOUR);
-    *lock(&clock.now) = HOUR;
+    assert!(*lock(&fires_at) < HOUR);
+    clock.advance(HOUR);
     assert!(worker.poll(cx).is_pending());
-    assert!(*lock(&clock.fires_at) > HOUR);
+    assert!(*lock(&fires_at) > HOUR);
 }
 
 /// Sends `count` inputs to the only replica, and polls the worker. Returns how many such inputs the worker's list
@@ -205,14 +171,14 @@ fn capacity_after_inputs(worker: &mut Worker, count: usize) -> usize {
 #[test]
 fn worker_frees_its_lists_after_a_burst() {
     const BURST: usize = 500;
-    let clock = Arc::new(Suspended::default());
-    let (mut worker, _raft) = lone_follower(&clock);
+    let clock = Arc::new(Manual::default());
+    let (mut worker, _raft) = lone_follower(clock.clone());
     assert!(capacity_after_inputs(&mut worker, 0) < BURST);
     // The worker and the mailbox swap their lists, so two bursts leave a large list in each of them.
     for _ in 0..2 {
         assert!(capacity_after_inputs(&mut worker, BURST) >= BURST);
     }
-    *lock(&clock.now) = SHRINK_EACH;
+    clock.advance(SHRINK_EACH);
     assert!(capacity_after_inputs(&mut worker, 0) < BURST, "the worker has kept its list");
     assert!(capacity_after_inputs(&mut worker, 1) < BURST, "the mailbox has kept its list");
 }

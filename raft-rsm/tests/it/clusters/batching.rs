@@ -1,12 +1,12 @@
 //! Work that a node delays, or does in its own task.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join, join_all};
 use raft_rsm::{Consistency, Options, StopReason};
 use test_cluster::{Command, MemoryCluster, On};
-use test_support::assert_matches;
 
 use crate::runtimes::on_each_runtime;
 

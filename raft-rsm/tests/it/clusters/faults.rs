@@ -1,5 +1,6 @@
 //! Crashes, partitions, failing disks and slow machines. Every caller gets a correct answer.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -8,7 +9,6 @@ use futures::future::join_all;
 use raft_rsm::raft_core::Role;
 use raft_rsm::{Options, ProposeError, SnapshotError, StopReason, Uncertain};
 use test_cluster::{Command, MemoryCluster, On};
-use test_support::assert_matches;
 
 use crate::fakes::Hooked;
 use crate::runtimes::on_each_runtime;

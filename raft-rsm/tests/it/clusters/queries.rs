@@ -1,5 +1,6 @@
 //! Linearizable queries on leaders and followers, lease queries and stale queries.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -7,7 +8,6 @@ use raft_rsm::raft_core::{Lease, NodeId};
 use raft_rsm::transport::memory::Faults;
 use raft_rsm::{Consistency, Options, QueryError};
 use test_cluster::{Command, MemoryCluster, On, slow_to_elect};
-use test_support::assert_matches;
 
 use crate::runtimes::on_each_runtime;
 

@@ -1,5 +1,6 @@
 //! Work of the leader, and preferred leaders.
 
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,14 +24,6 @@ fn ranked(_: u64, setup: &mut NodeSetup) {
 #[derive(Clone, Default)]
 struct Workers(Arc<Mutex<Vec<(NodeId, Leadership)>>>);
 
-struct Working(Workers, NodeId);
-
-impl Drop for Working {
-    fn drop(&mut self) {
-        self.0.0.lock().unwrap().retain(|(id, _)| *id != self.1);
-    }
-}
-
 impl Workers {
     /// Each leader proposes its fencing number.
     fn start(harness: &Harness<Ledger>) -> Workers {
@@ -41,7 +34,9 @@ impl Workers {
             async move {
                 let (workers, cluster) = &parts;
                 let work = |leadership: Leadership| async move {
-                    let _working = Working(workers.clone(), id);
+                    let _working = DropGuard::new(workers, |workers| {
+                        workers.0.lock().unwrap().retain(|(other, _)| *other != id);
+                    });
                     let number = leadership.fencing_number();
                     workers.0.lock().unwrap().push((id, leadership));
                     cluster.propose(id, (number, Vec::new())).await.unwrap();

@@ -14,7 +14,7 @@ use test_support::short_or_long;
 use super::harness::{Harness, MS, SECOND, run, unchanged};
 
 /// Alarms that go off at a given log time.
-#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Alarms {
     set: BTreeMap<(Duration, u64), ()>,
     /// The alarms that went off, each with its number, its due time, and the index and log time at
@@ -49,15 +49,11 @@ impl StateMachine for Alarms {
     fn query(&self, (): ()) {}
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = postcard::to_allocvec(self).unwrap();
-        Box::new(move |to: &mut dyn io::Write| to.write_all(&image))
+        raft_rsm::checked_snapshot_of(self)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        image.read_to_end(&mut bytes)?;
-        *self = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
-        Ok(())
+        raft_rsm::restore_into(self, image)
     }
 }
 

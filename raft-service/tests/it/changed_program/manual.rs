@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use raft_rsm::block_on;
-use test_support::{Process, short_or_long};
+use test_support::{Process, SetOnDrop, short_or_long};
 
 use super::Supervisor;
 
@@ -69,15 +69,6 @@ fn loop_halts_at_the_first_differing_node_of_a_quiet_cluster() {
 
 #[test]
 fn loop_halts_at_the_first_differing_node_of_a_busy_cluster() {
-    /// Also ends the load if the test fails.
-    struct Stop<'a>(&'a AtomicBool);
-
-    impl Drop for Stop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
-
     for _ in 0..short_or_long(1, 20) {
         let mut cluster = Supervisor::with_options(3, "");
         let session = cluster.client.session();
@@ -89,7 +80,7 @@ fn loop_halts_at_the_first_differing_node_of_a_busy_cluster() {
                     thread::sleep(Duration::from_millis(10));
                 }
             });
-            let _stop = Stop(&is_over);
+            let _stop = SetOnDrop(&is_over);
             halts_and_goes_back(&mut cluster);
         });
     }

@@ -4,41 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::executor::block_on;
-use futures::future::BoxFuture;
+use raft_rsm::ClusterId;
 use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, NodeId, Payload, SnapshotMeta,
     Term, Vote, Write, WriteId,
 };
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Storage, StorageError};
-use raft_rsm::{ClusterId, Runtime};
 
 use super::super::{Disk, DiskCounters, Lie, Operation};
 use crate::event::Crash;
 use crate::random::Random;
+use crate::runtime::Inline;
 
-/// A runtime that does blocking work at once. The storage needs nothing else.
-#[derive(Debug)]
-struct Inline;
-
-impl Runtime for Inline {
-    /// The only task syncs the marker in the background, which no test here needs.
-    fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
-
-    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
-        work();
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        unreachable!("storage sleeps for {duration:?}");
-    }
-
-    fn now(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn random(&self) -> u64 {
-        0x5eed
-    }
+fn runtime() -> Arc<Inline> {
+    Inline::new(Duration::ZERO, 0x5eed, 0)
 }
 
 fn options() -> FileStorageOptions {
@@ -52,11 +31,11 @@ fn create(
 ) -> Result<FileStorage, StorageError> {
     let options = options.clone();
     let fs = disk.mount();
-    block_on(FileStorage::create(options, configuration, fs, Arc::new(Inline)))
+    block_on(FileStorage::create(options, configuration, fs, runtime()))
 }
 
 fn open(disk: &Disk, options: &FileStorageOptions) -> Result<FileStorage, StorageError> {
-    block_on(FileStorage::open(options.clone(), disk.mount(), Arc::new(Inline)))
+    block_on(FileStorage::open(options.clone(), disk.mount(), runtime()))
 }
 
 /// The expected content of a storage.

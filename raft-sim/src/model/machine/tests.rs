@@ -1,5 +1,5 @@
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::time::Duration;
 
 use raft_rsm::SnapshotView;
@@ -50,18 +50,14 @@ impl StateMachine for Counters {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = postcard::to_allocvec(&self.counters).unwrap();
-        Box::new(move |to: &mut dyn Write| to.write_all(&image))
+        raft_rsm::checked_snapshot_of(&self.counters)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         if self.forgets {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let mut bytes = Vec::new();
-        image.read_to_end(&mut bytes)?;
-        self.counters = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
-        Ok(())
+        raft_rsm::restore_into(&mut self.counters, image)
     }
 }
 

@@ -27,18 +27,21 @@ const COSTS: Costs = Costs {
 };
 const PATHS: [Path; 3] = [Path::Client, Path::Local, Path::Forwarded];
 
+/// Sets the costs of the state machine, and runs `story` a second after the nodes have elected a leader.
+async fn with_leader(cluster: Cluster<Tally>, costs: Costs, story: impl Future<Output = ()>) {
+    cluster.executor().set_costs(Some(costs));
+    cluster.wait_for_leader().await;
+    cluster.sleep(SECOND).await;
+    story.await;
+}
+
 /// Runs `story` on three nodes with the default options, which have a leader and have applied no command.
 fn scenario<F: Future<Output = ()> + Send + 'static>(
     story: impl FnOnce(Cluster<Tally>, Load) -> F,
 ) -> Report {
     let story = |cluster: Cluster<Tally>| {
         let story = story(cluster.clone(), load_on(&cluster)).boxed();
-        async move {
-            cluster.executor().set_costs(Some(COSTS));
-            cluster.wait_for_leader().await;
-            cluster.sleep(SECOND).await;
-            story.await;
-        }
+        with_leader(cluster, COSTS, story)
     };
     Simulation::new(1).nodes(3).machine(Tally::default).scenario(|_| (), story).unwrap()
 }

@@ -46,22 +46,12 @@ impl StateMachine for Accounts {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let balances = self.balances.clone();
-        Box::new(move |image: &mut dyn io::Write| {
-            image.write_all(&postcard::to_allocvec(&balances).unwrap())
-        })
+        raft_rsm::checked_snapshot_of(&self.balances)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        self.balances = read(image)?;
-        Ok(())
+        raft_rsm::restore_into(&mut self.balances, image)
     }
-}
-
-fn read(image: &mut dyn io::Read) -> io::Result<BTreeMap<u8, u64>> {
-    let mut bytes = Vec::new();
-    image.read_to_end(&mut bytes)?;
-    postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
 /// Implements the parts of [`StateMachine`] that a faulty variant leaves to its field `accounts`.
@@ -120,7 +110,9 @@ impl StateMachine for Merges {
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        self.accounts.balances.extend(read(image)?);
+        let mut restored = Accounts::default();
+        restored.restore(image)?;
+        self.accounts.balances.extend(restored.balances);
         Ok(())
     }
 }

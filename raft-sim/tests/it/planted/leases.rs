@@ -85,15 +85,11 @@ impl StateMachine for Leases {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = postcard::to_allocvec(&self.held).unwrap();
-        Box::new(move |to: &mut dyn io::Write| to.write_all(&image))
+        raft_rsm::checked_snapshot_of(&self.held)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        image.read_to_end(&mut bytes)?;
-        self.held = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
-        Ok(())
+        raft_rsm::restore_into(&mut self.held, image)
     }
 }
 

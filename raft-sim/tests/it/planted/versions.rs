@@ -55,15 +55,11 @@ impl StateMachine for Total {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.0.to_le_bytes();
-        Box::new(move |to: &mut dyn io::Write| to.write_all(&image))
+        raft_rsm::checked_snapshot_of(&self.0)
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        let mut value = [0; 8];
-        image.read_exact(&mut value)?;
-        self.0 = u64::from_le_bytes(value);
-        Ok(())
+        raft_rsm::restore_into(&mut self.0, image)
     }
 }
 

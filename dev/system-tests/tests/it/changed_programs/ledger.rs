@@ -4,9 +4,10 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use raft_rsm::{Context, Database, SnapshotView, StateMachine};
+use raft_rsm::{Context, Database, StateMachine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use test_cluster::snapshots_of;
 
 /// The programs differ only for this amount.
 pub(super) const LARGE: u64 = 5000;
@@ -93,13 +94,7 @@ where
         self.state.0
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::checked_snapshot_of(&self.state)
-    }
-
-    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.state, image)
-    }
+    snapshots_of!(self.state);
 
     fn database(&mut self) -> Option<&mut dyn Database<(), u64>> {
         if self.has_database { Some(self) } else { None }

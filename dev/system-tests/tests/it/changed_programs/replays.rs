@@ -1,11 +1,12 @@
 //! A start compares the responses and the types of its program with those of the first run.
 
+use std::assert_matches;
 use std::fs;
 
 use raft_rsm::storage::Inspection;
 use raft_rsm::{StopReason, block_on};
 use test_cluster::{Kind, assert_fails};
-use test_support::{assert_matches, eventually};
+use test_support::eventually;
 
 use super::ledger::Program::{self, First, Panicking, Reworded, Stricter, Unordered};
 use super::ledger::{LARGE, Ledger, Phase, moved};

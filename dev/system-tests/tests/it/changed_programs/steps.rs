@@ -1,11 +1,12 @@
 //! The steps that the tests take on a site of [`Ledger`].
 
+use std::assert_matches;
 use std::time::UNIX_EPOCH;
 
 use raft_rsm::storage::Inspection;
 use raft_rsm::{Consistency, Options, StopReason, block_on, with_causes};
 use test_cluster::Kind;
-use test_support::{assert_matches, eventually};
+use test_support::eventually;
 
 use super::ledger::{Ledger, Phase, Program};
 

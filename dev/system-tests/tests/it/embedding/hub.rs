@@ -22,6 +22,7 @@ use raft_rsm::wire::encode_packet;
 use raft_rsm::{ClusterId, Identity, NodeId, Runtime, Transport};
 
 use super::sum::address;
+use crate::fakes::FnConnector;
 
 const PACKET_BYTES_MAX: usize = 1 << 20;
 const FOREVER: Duration = Duration::from_secs(3600);
@@ -165,7 +166,10 @@ impl TransportFactory for Hub {
             first: OnceLock::new(),
         };
         match self.fault {
-            Fault::LacksIdentify => Arc::new(WithoutIdentify(caller)),
+            // This wrapper does not pass `identify` on.
+            Fault::LacksIdentify => {
+                Arc::new(FnConnector::forwarding(Arc::new(caller), |_, call| Ok(call)))
+            }
             _ => Arc::new(caller),
         }
     }
@@ -413,23 +417,5 @@ impl Connector for Caller {
             pending::<()>().await;
         }
         found.ok_or(IdentifyError { address: at.to_owned(), reason: "it does not run".to_owned() })
-    }
-}
-
-struct WithoutIdentify(Caller);
-
-#[async_trait]
-impl Connector for WithoutIdentify {
-    async fn call(
-        &self,
-        to: NodeId,
-        request: Bytes,
-        deadline: Duration,
-    ) -> Result<Bytes, CallError> {
-        self.0.call(to, request, deadline).await
-    }
-
-    fn nodes(&self) -> Vec<NodeId> {
-        self.0.nodes()
     }
 }

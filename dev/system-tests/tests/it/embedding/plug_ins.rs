@@ -1,5 +1,6 @@
 //! The features that each kind of plug-in keeps, and those that it refuses.
 
+use std::assert_matches;
 use std::fs;
 use std::sync::Arc;
 
@@ -12,7 +13,6 @@ use raft_rsm::{
     Begin, Client, ClientError, Cluster, NodeId, Options, Raft, ServeError, ServeOptions, block_on,
 };
 use test_cluster::patient_client;
-use test_support::assert_matches;
 
 use super::hub::{Fault, Hub};
 use super::pipes::Pipes;

@@ -1,8 +1,10 @@
 //! A witness beside two nodes with a database, on the plug-ins of an application.
 
+use std::assert_matches;
+
 use raft_rsm::{Consistency, NodeId, ProposeError, QueryError, block_on};
 use test_cluster::{Kind, assert_fails};
-use test_support::{assert_matches, eventually};
+use test_support::eventually;
 
 use super::hub::{Fault, Hub};
 use super::sum::{Site, Sum, members};

@@ -1,18 +1,17 @@
 //! Follows the advice of errors about the user's types, on three nodes that are upgraded one at a time.
 
 use std::fmt::Debug;
-use std::fs;
-use std::io::{self, Read};
+use std::{fs, io};
 
 use raft_rsm::testing::{from_bytes_in, to_bytes_in};
 use raft_rsm::{
-    Context, SelfDescribing, Since, SnapshotView, StateMachine, block_on, checked_snapshot_of,
-    restore_into, with_causes,
+    Context, SelfDescribing, Since, StateMachine, block_on, checked_snapshot_of, restore_into,
+    with_causes,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use test_cluster::Kind;
+use test_cluster::{Kind, snapshots_of};
 use test_support::eventually;
 
 /// The commands and responses of one release. All releases have the same default command.
@@ -59,13 +58,7 @@ impl<R: Release> StateMachine for List<R> {
         format!("{:?}", self.0)
     }
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        checked_snapshot_of(&self.0)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        restore_into(&mut self.0, image)
-    }
+    snapshots_of!(self.0);
 }
 
 type Site<R> = test_cluster::Site<List<R>>;

@@ -1,9 +1,7 @@
 //! Every cluster has version 3 of the library before its first command.
 
-use std::io::{self, Read};
-
-use raft_rsm::{Begin, Context, SnapshotView, StateMachine, block_on};
-use test_cluster::{Kind, Site, on_each_kind};
+use raft_rsm::{Begin, Context, StateMachine, block_on};
+use test_cluster::{Kind, Site, on_each_kind, snapshots_of};
 
 /// Responds whether its command has a date. `VERSION` is the version of the machine.
 struct HasDate<const VERSION: u32>;
@@ -28,13 +26,7 @@ impl<const VERSION: u32> StateMachine for HasDate<VERSION> {
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::checked_snapshot_of(&())
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut (), image)
-    }
+    snapshots_of!(());
 }
 
 #[track_caller]

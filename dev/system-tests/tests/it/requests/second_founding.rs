@@ -1,9 +1,11 @@
 //! A node has founded its cluster alone, and the nodes of another cluster dial it.
 
+use std::assert_matches;
+
 use raft_rsm::raft_core::Member;
 use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, ProposeError, Raft, block_on};
 use test_cluster::{Elections, Kind, Site};
-use test_support::{assert_matches, eventually};
+use test_support::eventually;
 
 use crate::hosts::Sum;
 

@@ -1,5 +1,6 @@
 //! Each side explains a refusal in one line, the node counts it, and the cluster keeps serving.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::io::Write;
 use std::net::TcpStream;
@@ -9,7 +10,7 @@ use raft_rsm::transport::Tls;
 use raft_rsm::{
     Access, Client, ClientError, LogIndex, MembershipChange, NodeId, Principal, block_on,
 };
-use test_support::{TIME_LIMIT, assert_matches, wait_until};
+use test_support::{TIME_LIMIT, wait_until};
 
 use super::authority::{Authority, certificate, expiring};
 use super::load::Load;

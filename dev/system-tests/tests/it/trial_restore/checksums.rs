@@ -1,16 +1,13 @@
 //! The checksums of two trials differ if an edit changes the state, and only then.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::{self, Read};
 
 use raft_rsm::storage::{Inspection, TrialReport};
-use raft_rsm::{
-    Context, NodeId, SelfDescribing, ServeOptions, Since, SnapshotView, StateMachine, block_on,
-};
+use raft_rsm::{Context, NodeId, SelfDescribing, ServeOptions, Since, StateMachine, block_on};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
-use test_cluster::patient;
+use test_cluster::{patient, snapshots_of};
 use test_support::eventually;
 
 use crate::embedding::pipes::Pipes;
@@ -43,13 +40,7 @@ where
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::checked_snapshot_of(&self.state)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.state, image)
-    }
+    snapshots_of!(self.state);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-use std::io::{self, Read, Write};
+use std::io;
 
 use raft_rsm::SnapshotView;
 use raft_rsm::raft_core::{LogIndex, Term};
@@ -30,15 +30,11 @@ impl StateMachine for Clock {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.0.to_le_bytes();
-        Box::new(move |to: &mut dyn Write| to.write_all(&image))
+        raft_rsm::checked_snapshot_of(&self.0)
     }
 
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        let mut value = [0; 8];
-        image.read_exact(&mut value)?;
-        self.0 = u64::from_le_bytes(value);
-        Ok(())
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.0, image)
     }
 }
 

@@ -18,12 +18,7 @@ fn fast<F: Future<Output = ()> + Send + 'static>(
 ) {
     let story = |cluster: Cluster<Tally>| {
         let story = story(cluster.clone(), load_on(&cluster)).boxed();
-        async move {
-            cluster.executor().set_costs(Some(FAST));
-            cluster.wait_for_leader().await;
-            cluster.sleep(SECOND).await;
-            story.await;
-        }
+        with_leader(cluster, FAST, story)
     };
     // The checker of budgets knows nothing of these subscriptions, and would report their heartbeats.
     let simulation = Simulation::new(1).nodes(nodes).watched_by(&["exactly once", "liveness"]);

@@ -16,12 +16,7 @@ fn slow<F: Future<Output = ()> + Send + 'static>(
 ) -> Report {
     let story = |cluster: Cluster<Tally>| {
         let story = story(cluster.clone()).boxed();
-        async move {
-            set_cost(&cluster, SECOND);
-            cluster.wait_for_leader().await;
-            cluster.sleep(SECOND).await;
-            story.await;
-        }
+        with_leader(cluster, Costs { command: SECOND, ..Costs::default() }, story)
     };
     let simulation = Simulation::new(1).nodes(nodes).machine(Tally::default);
     simulation.scenario(|setup| change(&mut setup.options), story).unwrap()

@@ -1,5 +1,6 @@
+use std::assert_matches;
+
 use raft_core::{Configuration, Incarnation, Input, Member, Node, Restored};
-use test_support::assert_matches;
 
 use super::*;
 use crate::replica::driver::fixtures::*;
