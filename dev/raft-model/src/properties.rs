@@ -45,6 +45,21 @@ pub enum Claim {
 }
 
 impl Claim {
+    /// All properties.
+    pub const ALL: [Claim; 11] = [
+        Claim::ElectionSafety,
+        Claim::LeaderAppendOnly,
+        Claim::LogMatching,
+        Claim::LeaderCompleteness,
+        Claim::StateMachineSafety,
+        Claim::Quorum,
+        Claim::Promise,
+        Claim::Disk,
+        Claim::NoPanic,
+        Claim::Read,
+        Claim::Readmission,
+    ];
+
     /// Returns the name under which the checker reports the property.
     #[must_use]
     pub const fn name(self) -> &'static str {

@@ -204,6 +204,12 @@ macro_rules! transport_and_connector {
                 let context = Context::new(network, runtime, limits, tls, Span::none());
                 Arc::new(Self(Caller::new(nodes.into(), cluster, context)))
             }
+
+            /// Replaces the addresses given at creation. Learned addresses stay. If a client
+            /// has selected a cluster, the selection is removed.
+            pub fn set_nodes(&self, nodes: Cluster) {
+                self.0.set_nodes(nodes);
+            }
         }
 
         #[async_trait]

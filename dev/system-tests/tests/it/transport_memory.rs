@@ -192,6 +192,24 @@ fn packets_and_bytes_are_counted_at_both_ends() {
 }
 
 #[test]
+fn partitioned_client_cannot_reach_other_nodes() {
+    let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
+    let network = MemoryNetwork::new(runtime, MemoryOptions::default());
+    let transports = [network.transport(ONE), network.transport(TWO)];
+    for transport in &transports {
+        let node = Arc::new(Terms::default());
+        transport.start(Arc::clone(&node) as _, node as _);
+    }
+    let connector = network.connector();
+    connector.set_reach(Some(&[ONE]));
+    let call = |to| block_on(connector.call(to, Bytes::from("x"), Duration::from_millis(50)));
+    assert_matches!(call(TWO).unwrap_err(), CallError::MaybeSent { .. });
+    connector.set_reach(None);
+    let call = |to| block_on(connector.call(to, Bytes::from("x"), TIME_LIMIT));
+    assert_eq!(call(TWO), Ok(Bytes::from("x")));
+}
+
+#[test]
 fn shutdown_answers_the_calls_in_transit() {
     // The shutdown waits only briefly, so the clock must leave out a stall.
     let runtime = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));

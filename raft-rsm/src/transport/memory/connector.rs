@@ -1,7 +1,7 @@
 //! The connector for the in-memory network.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,11 +19,19 @@ pub struct MemoryConnector {
     shared: Arc<Shared>,
     /// The node that owns this connector, or `None` for a client. Partitions apply only to a node's calls.
     from: Option<NodeId>,
+    /// The only nodes that the requests can reach. `None` means all nodes.
+    reach: Mutex<Option<Vec<NodeId>>>,
 }
 
 impl MemoryConnector {
     pub(super) fn new(shared: &Arc<Shared>, from: Option<NodeId>) -> Arc<MemoryConnector> {
-        Arc::new(MemoryConnector { shared: Arc::clone(shared), from })
+        Arc::new(MemoryConnector { shared: Arc::clone(shared), from, reach: Mutex::default() })
+    }
+
+    /// Limits the client to these nodes: its requests to other nodes are lost. `None` removes the
+    /// limit.
+    pub fn set_reach(&self, nodes: Option<&[NodeId]>) {
+        *lock(&self.reach) = nodes.map(<[NodeId]>::to_vec);
     }
 }
 
@@ -53,7 +61,8 @@ impl Connector for MemoryConnector {
             (state.draw(), start, id)
         };
         let _end = OnDrop(|| drop(lock(&shared.state).calls.remove(&id)));
-        if let Some(arrival) = arrival
+        let is_in_reach = lock(&self.reach).as_ref().is_none_or(|nodes| nodes.contains(&to));
+        if let Some(arrival) = arrival.filter(|_| is_in_reach)
             && !shared.carry(arrival.after, None, move |net| net.request(to, start, id, request))
         {
             return Err(not_sent("too many messages are in transit"));

@@ -92,7 +92,7 @@ impl AddressBook {
     }
 
     /// Replaces the addresses that were given at creation. The learned ones stay.
-    fn give(&mut self, given: Cluster) {
+    pub(crate) fn give(&mut self, given: Cluster) {
         self.given = given;
         self.list_nodes();
     }

@@ -20,7 +20,7 @@ use crate::codec::refusal::{BUSY, CONNECTOR_STOPS, DENIED, NO_SOCKET};
 use crate::runtime::{within, yield_if_ended};
 use crate::sync::lock;
 use crate::transport::CallError;
-use crate::{Addresses, ClusterId, Identity};
+use crate::{Addresses, Cluster, ClusterId, Identity};
 
 /// Limits the search for a node behind a load balancer: the client dials the balancer at most this many times
 /// per known node. If the first `DIALS_PER_NODE` dials all reach the same wrong node, the client concludes that
@@ -103,6 +103,11 @@ impl Caller {
         if let Some(cluster) = cluster {
             connections.retain(|id, _| found.get(id).is_none_or(|other| other == cluster));
         }
+    }
+
+    pub(crate) fn set_nodes(&self, nodes: Cluster) {
+        self.change_addresses(|book| book.give(nodes));
+        self.restrict_to(None);
     }
 
     pub(crate) fn learn(&self, nodes: &[(NodeId, String)]) {
