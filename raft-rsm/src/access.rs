@@ -50,9 +50,15 @@ pub struct Principal {
     pub name: String,
     /// The role of the client.
     pub access: Access,
-    /// The id of the node, if this principal is a node or a host. The principal may take part in Raft only
-    /// under this id.
-    pub(crate) node: Option<NodeId>,
+    /// The ids under which the principal may take part in Raft. `None` if it is only a client.
+    pub(crate) node: Option<NodeIds>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NodeIds {
+    One(NodeId),
+    #[cfg_attr(not(feature = "tls"), expect(dead_code, reason = "only a cluster key has all ids"))]
+    All,
 }
 
 impl Principal {
@@ -70,12 +76,27 @@ impl Principal {
     pub fn of_node(id: NodeId) -> Principal {
         // A starting node acts as a client when it asks the other nodes for their status, so it needs the
         // role `Read`.
-        Principal { name: format!("node {id}"), access: Access::Read, node: Some(id) }
+        Principal { name: format!("node {id}"), access: Access::Read, node: Some(NodeIds::One(id)) }
+    }
+
+    #[cfg(feature = "tls")]
+    pub(crate) fn of_cluster_key() -> Principal {
+        Principal { node: Some(NodeIds::All), ..Principal::new("cluster key", Access::Operator) }
+    }
+
+    pub(crate) fn may_be_node(&self, id: NodeId) -> bool {
+        self.node.is_some_and(|ids| match ids {
+            NodeIds::One(own) => own == id,
+            NodeIds::All => true,
+        })
     }
 
     /// Returns this principal without the rights that `other` lacks.
     pub(crate) fn limited_by(self, other: &Principal) -> Principal {
-        let node = self.node.filter(|_| self.node == other.node);
+        let node = self.node.and_then(|ids| match ids {
+            NodeIds::One(id) => other.may_be_node(id).then_some(ids),
+            NodeIds::All => other.node,
+        });
         Principal { access: self.access.min(other.access), node, ..self }
     }
 

@@ -9,6 +9,7 @@
 //! | `tcp` | the transports and connectors over TCP, on threads and on tokio |
 //! | `options` | their options and limits |
 //! | `listen` | opens a port on all addresses of a name |
+//! | `plain` | decides who may use a connection without TLS |
 //! | `budget` | keeps clients from using up the process's file descriptors |
 //! | `net` | the implementation of `tcp` and of [`Streams`]: connections, handshakes, frames and queues |
 //! | `tls` | mutual TLS: reads certificates, and checks the other side's certificate |
@@ -20,6 +21,7 @@ mod listen;
 pub mod memory;
 pub(crate) mod net;
 mod options;
+mod plain;
 pub(crate) mod request;
 mod tcp;
 #[cfg(feature = "tls")]
@@ -33,7 +35,6 @@ use bytes::Bytes;
 use raft_core::{Member, NodeId};
 
 pub use self::budget::{ConnectionBudget, Counted};
-pub use self::listen::listen;
 #[doc(hidden)]
 pub use self::listen::{bind_addresses, bind_name, follow_name};
 pub use self::net::counters::TransportCounters;
@@ -41,6 +42,7 @@ pub use self::net::counters::TransportCounters;
 pub use self::net::runs::Runs;
 pub use self::net::socket::Streams;
 pub use self::options::{BindError, TcpLimits, TcpOptions};
+pub use self::plain::PortAccess;
 pub use self::tcp::{TcpConnector, TcpTransport};
 #[cfg(feature = "tokio")]
 pub use self::tcp::{TokioConnector, TokioTransport};
@@ -59,6 +61,8 @@ pub(crate) const FOREIGN_PEERS_MAX: usize = 64;
 ///
 /// Packets may be lost, duplicated and reordered, but never changed: a damaged packet is not
 /// delivered. A transport needs no connections, so datagrams or a message bus will do.
+///
+/// The node trusts everything that the transport delivers, so the transport must keep strangers out.
 ///
 /// A node limits its unacknowledged data to what the link can deliver in about half an election timeout, but it
 /// cannot split a command. On a slow link, a long command can therefore delay the heartbeats behind it. While

@@ -19,11 +19,7 @@ pub(crate) fn with_option(command: Command) -> Command {
     command.arg(option.value_parser(value_parser!(ClusterId)))
 }
 
-/// Reads the option from the innermost subcommand.
 pub(crate) fn set(matches: &ArgMatches) {
-    if let Some((_, matches)) = matches.subcommand() {
-        return set(matches);
-    }
     let id = matches.try_get_one::<ClusterId>(OPTION).ok().flatten().copied();
     *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = id;
 }

@@ -83,7 +83,10 @@ impl Failure {
 
 /// Command-line advice for each symptom. The advice is appended to an error message that shows the symptom.
 const HINTS: [(Symptom, &str); 5] = [
-    (Symptom::RequiresTls, "; set --tls or RAFT_TLS to the folder of a certificate"),
+    (
+        Symptom::RequiresTls,
+        "; set --tls or RAFT_TLS to the key file, or to the folder of a certificate",
+    ),
     (Symptom::OtherProtocol, "; is this the HTTP port? Use the port of Raft"),
     (Symptom::ManyGroups, "; hosts have the commands `hosts`, `group` and `drain` of raftctl"),
     (Symptom::SingleNode, "; for single nodes, use `raftctl status`"),

@@ -32,7 +32,7 @@ A cluster of three nodes on one machine (run each node in its own terminal):
   {program} node --auto --id 3 --data node3
   {program} status
 
-Without TLS, any program that reaches a node has all rights: see `{program} certs --help`.
+On a network, the nodes and clients need a key: see `{program} key --help`.
 
 ";
 
@@ -46,7 +46,7 @@ Three hosts on one machine (run each host in its own terminal):
   {program} host --id 3 --data host3
   {program} hosts
 
-Without TLS, any program that reaches a host has all rights: see `{program} certs --help`.
+On a network, the hosts and clients need a key: see `{program} key --help`.
 
 ";
 
@@ -220,7 +220,7 @@ impl Service {
     /// too, and creates a machine for each group that it checks. `inspect --entries` calls it to learn the
     /// types of the commands.
     ///
-    /// The program also has the commands `hosts`, `group`, `drain`, `inspect`, `certs` and `token`. Add your
+    /// The program also has the commands `hosts`, `group`, `drain`, `inspect`, `key`, `certs` and `token`. Add your
     /// own client commands with [`Service::commands`] and [`crate::ClientArgs::connect_hosts`].
     ///
     /// ```no_run
@@ -253,7 +253,7 @@ impl Service {
             has_json_errors: true,
         };
         let mut shared = service.operator_group(None, Box::new(|| None));
-        shared.commands.retain(|it| ["inspect", "certs", "token"].contains(&it.get_name()));
+        shared.commands.retain(|it| ["inspect", "key", "certs", "token"].contains(&it.get_name()));
         Service {
             about: "A replicated service with many groups",
             example: EXAMPLE_OF_HOSTS,

@@ -1,27 +1,36 @@
-//! The options `--tls` and `--cluster-id` for the whole process.
+//! The options `--tls`, `--insecure` and `--cluster-id` for the whole process.
 //!
 //! Most programs need only [`ClientArgs`](crate::ClientArgs) and [`NodeArgs`](crate::NodeArgs), which have
 //! these options themselves. This module is for a command that declares its own `--cluster`, such as a
 //! long-running worker, and that creates its clients in code without access to the parsed arguments.
-//! [`parse`] stores the two options, and [`client_options`] applies them.
+//! [`parse`] stores the three options, and [`client_options`] applies them.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, value_parser};
 use raft_rsm::transport::Tls;
 use raft_rsm::{Addresses, ConnectOptions};
 
-use crate::client::{open_tls, tls_folder};
+use crate::client::{open_tls, protected_client, tls_path};
 use crate::failure::Failure;
 use crate::{cluster_id, command_line, stdio};
 
 /// The environment variable that is used if `--tls` is not given.
 pub const VARIABLE: &str = "RAFT_TLS";
 
-const FOLDER: &str = "tls-of-process";
+pub(crate) const TLS_HELP: &str = "Use TLS with this key from the command `key`, or with the certificate in this \
+                                   folder from `certs` [default: no TLS, so only on loopback addresses]";
+pub(crate) const INSECURE_CLIENT_HELP: &str =
+    "Without --tls, send plain text to other machines too";
+pub(crate) const INSECURE_NODE_HELP: &str = "Serve other machines and users without TLS. Every program that reaches \
+                                             such a port can read and change all data";
+
+const PATH: &str = "tls-of-process";
+const INSECURE: &str = "insecure-of-process";
 const ACCEPT_PLAIN: &str = "tls-accept-plain";
 
 /// The commands that run a node.
@@ -30,6 +39,7 @@ const NODES: [&str; 2] = ["node", "coordinator"];
 const OFFLINE: [&str; 3] = ["certs", "recover", "restore"];
 
 static CURRENT: RwLock<Option<Tls>> = RwLock::new(None);
+static IS_INSECURE: AtomicBool = AtomicBool::new(false);
 
 /// Returns the certificate that [`parse`] has read. Returns `None` if `parse` has not run yet, if `--tls` was
 /// not given, or if the chosen subcommand declares its own `--tls`.
@@ -38,21 +48,22 @@ pub fn current() -> Option<Tls> {
     CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Returns the options of a client of `list`, with the certificate and the cluster id that [`parse`] has
+/// Returns the options of a client of `list`, with the options that [`parse`] has
 /// stored. After [`crate::use_streams`], the client uses those streams.
 pub fn client_options(list: impl Into<Addresses>) -> ConnectOptions {
-    let options = ConnectOptions::new(list).cluster_id(cluster_id::current()).tls(current());
+    let options = protected_client(list, current(), IS_INSECURE.load(Ordering::Relaxed))
+        .cluster_id(cluster_id::current());
     match crate::streams::current() {
         Some(streams) => options.streams(streams),
         None => options,
     }
 }
 
-/// Parses a command line as [`crate::parse`] does, and stores `--tls` and `--cluster-id` for the process.
+/// Parses a command line as [`crate::parse`] does, and stores the three options for the process.
 ///
-/// This function first adds the two options to each subcommand that has an argument with the id `cluster` and
+/// This function first adds the options to each subcommand that has an argument with the id `cluster` and
 /// none with the id `tls`. Do not name a client subcommand `node`, `coordinator`, `certs`, `recover` or
-/// `restore`, because subcommands with these names do not get the same two options.
+/// `restore`, because subcommands with these names do not get the same options.
 ///
 /// # Errors
 /// Prints the error or the requested help, and returns the exit code.
@@ -62,9 +73,11 @@ pub fn parse<A: FromArgMatches>(
 ) -> Result<A, ExitCode> {
     let command = with_options(command);
     let matches = command_line::matches(command.clone(), args.into_iter().collect())?;
-    let tls = open(&command, &matches).map_err(Failure::report)?;
+    let (chosen, given) = innermost(&command, &matches);
+    let tls = open(chosen, given).map_err(Failure::report)?;
+    IS_INSECURE.store(has(chosen, INSECURE) && given.get_flag(INSECURE), Ordering::Relaxed);
     *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = tls;
-    cluster_id::set(&matches);
+    cluster_id::set(given);
     A::from_arg_matches(&matches).map_err(|error| stdio::usage(&error))
 }
 
@@ -77,16 +90,12 @@ fn with_options(mut command: Command) -> Command {
         return command;
     }
     if has(&command, "cluster") && !OFFLINE.contains(&command.get_name()) {
-        let help =
-            "Use TLS with the certificate in this folder: see `raftctl certs` [default: no TLS]";
-        command = command.arg(
-            Arg::new(FOLDER)
-                .long("tls")
-                .value_name("DIR")
-                .value_parser(value_parser!(PathBuf))
-                .help(help),
-        );
-        if !NODES.contains(&command.get_name()) {
+        let is_node = NODES.contains(&command.get_name());
+        let tls = Arg::new(PATH).long("tls").value_name("FILE|DIR").help(TLS_HELP);
+        let help = if is_node { INSECURE_NODE_HELP } else { INSECURE_CLIENT_HELP };
+        let insecure = Arg::new(INSECURE).long("insecure").action(ArgAction::SetTrue).help(help);
+        command = command.arg(tls.value_parser(value_parser!(PathBuf))).arg(insecure);
+        if !is_node {
             command = cluster_id::with_option(command);
         }
     }
@@ -98,18 +107,23 @@ fn with_options(mut command: Command) -> Command {
     command.mut_subcommands(with_options)
 }
 
-fn open(command: &Command, matches: &ArgMatches) -> Result<Option<Tls>, Failure> {
+/// Returns the chosen subcommand and its arguments.
+fn innermost<'a>(command: &'a Command, matches: &'a ArgMatches) -> (&'a Command, &'a ArgMatches) {
     if let Some((name, matches)) = matches.subcommand()
         && let Some(command) = command.find_subcommand(name)
     {
-        return open(command, matches);
+        return innermost(command, matches);
     }
-    if !has(command, FOLDER) {
+    (command, matches)
+}
+
+fn open(command: &Command, matches: &ArgMatches) -> Result<Option<Tls>, Failure> {
+    if !has(command, PATH) {
         return Ok(None);
     }
     let accepts_plain = has(command, ACCEPT_PLAIN) && matches.get_flag(ACCEPT_PLAIN);
-    let tls = match tls_folder(matches.get_one::<PathBuf>(FOLDER).map(PathBuf::as_path)) {
-        Some(dir) => open_tls(&dir)?,
+    let tls = match tls_path(matches.get_one::<PathBuf>(PATH).map(PathBuf::as_path)) {
+        Some(path) => open_tls(&path)?,
         None if accepts_plain => {
             return Err(Failure::environment(format!("--{ACCEPT_PLAIN} needs --tls")));
         }

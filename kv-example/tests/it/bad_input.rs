@@ -99,7 +99,7 @@ fn wildcard_address_is_refused_as_member_address() {
     }
     // This address is usable, so the node passes the check of its address. It then fails because no
     // node of the cluster answers.
-    let listen = ["--listen", "0.0.0.0:0", "--advertise", "127.0.0.1:7101", "--join"];
+    let listen = ["--listen", "0.0.0.0:0", "--advertise", "127.0.0.1:7101", "--join", "--insecure"];
     run(&[&node[..], &listen].concat()).fails(2, &["none of the nodes answers"]);
     assert!(!Path::new(&data).exists());
 }

@@ -85,6 +85,10 @@ fn listed(members: &str, options: &[&str]) -> Cluster {
     cluster
 }
 
+fn put_in_plain_text(members: &str) {
+    run(&["put", "--insecure", "--cluster", members, "key", "value"]).ok();
+}
+
 #[test]
 fn leader_is_elected_with_dead_first_name_server() {
     if !is_in_own_network("leader_is_elected_with_dead_first_name_server", "", NAME_SERVERS) {
@@ -115,8 +119,8 @@ fn command_ends_in_time_without_name_server() {
 fn node_is_reached_despite_silent_address_of_its_name() {
     let hosts = "2001:db8::3 node\n10.0.0.2 node\n";
     if is_in_own_network("node_is_reached_despite_silent_address_of_its_name", hosts, "") {
-        let _node = listed("1=10.0.0.2:7101", &[]).init();
-        run(&["put", "--cluster", "1=node:7101", "key", "value"]).ok();
+        let _node = listed("1=10.0.0.2:7101", &["--insecure"]).init();
+        put_in_plain_text("1=node:7101");
     }
 }
 
@@ -125,7 +129,8 @@ fn node_with_loopback_name_listens_for_other_machines() {
     // Debian maps the machine's own name to 127.0.1.1, as in the first line.
     let hosts = "127.0.1.1 alpha\n10.0.0.3 beta\n";
     if is_in_own_network("node_with_loopback_name_listens_for_other_machines", hosts, "") {
-        let mut cluster = listed("1=alpha:7101,2=beta:7101", &["--http", "alpha:8101"]);
+        let mut cluster =
+            listed("1=alpha:7101,2=beta:7101", &["--insecure", "--http", "alpha:8101"]);
         cluster.restart_with(1, &["--init"]);
         TcpStream::connect("10.0.0.2:7101").unwrap();
         TcpStream::connect("10.0.0.2:8101").unwrap();
@@ -137,7 +142,7 @@ fn automatic_node_waits_until_its_own_name_is_known() {
     if !is_in_own_network("automatic_node_waits_until_its_own_name_is_known", "", "") {
         return;
     }
-    let mut cluster = listed("1=alpha:7101", &["--http", "127.0.0.1:8101"]);
+    let mut cluster = listed("1=alpha:7101", &["--insecure", "--http", "127.0.0.1:8101"]);
     // Start twice: the node must wait both at its first start and when it already has data.
     for _ in 0..2 {
         std::fs::write(hosts_file(), "").unwrap();
@@ -147,7 +152,7 @@ fn automatic_node_waits_until_its_own_name_is_known() {
         assert!(get("127.0.0.1:8101", "/readyz").is(503).text().contains("alpha"));
         std::fs::write(hosts_file(), "10.0.0.2 alpha\n").unwrap();
         assert!(cluster.node(1).becomes_ready());
-        cluster.run(&["put", "key", "value"]).ok();
+        put_in_plain_text(&cluster.members);
         cluster.kill(1);
     }
 }
@@ -157,13 +162,13 @@ fn node_listens_on_the_new_address_of_its_name() {
     if !is_in_own_network("node_listens_on_the_new_address_of_its_name", "10.0.0.2 alpha\n", "") {
         return;
     }
-    let _node = listed("1=alpha:7101", &["--http", "alpha:8101"]).init();
+    let _node = listed("1=alpha:7101", &["--insecure", "--http", "alpha:8101"]).init();
     Ran::of(Command::new("ip").args(["address", "add", "10.0.0.9/32", "dev", "lo"])).ok();
     std::fs::write(hosts_file(), "10.0.0.9 alpha\n").unwrap();
     for port in [7101, 8101] {
         eventually("the new address", || TcpStream::connect(("10.0.0.9", port)).ok());
     }
-    run(&["put", "--cluster", "1=alpha:7101", "key", "value"]).ok();
+    put_in_plain_text("1=alpha:7101");
     get("10.0.0.9:8101", "/readyz").is(200);
 }
 
@@ -172,10 +177,47 @@ fn node_listens_on_all_addresses_of_its_name() {
     // The machine lacks the second address.
     let hosts = "10.0.0.2 alpha\n10.0.0.77 alpha\n2001:db8::2 alpha\n";
     if is_in_own_network("node_listens_on_all_addresses_of_its_name", hosts, "") {
-        let _node = listed("1=alpha:7101", &["--http", "alpha:8101"]).init();
+        let _node = listed("1=alpha:7101", &["--insecure", "--http", "alpha:8101"]).init();
         for host in ["10.0.0.2", "[2001:db8::2]"] {
-            run(&["put", "--cluster", &format!("1={host}:7101"), "key", "value"]).ok();
+            put_in_plain_text(&format!("1={host}:7101"));
             get(&format!("{host}:8101"), "/healthz").is(200);
         }
     }
+}
+
+#[test]
+fn name_that_leads_to_a_network_needs_a_key() {
+    let hosts = "10.0.0.2 alpha\n127.0.1.1 debian\n";
+    if !is_in_own_network("name_that_leads_to_a_network_needs_a_key", hosts, "") {
+        return;
+    }
+    for members in ["1=alpha:7101", "1=debian:7101,2=alpha:7102"] {
+        for start in ["--init", "--auto"] {
+            let cluster = listed(members, &[]);
+            std::fs::create_dir_all(cluster.data(1)).unwrap();
+            Ran::of(&mut cluster.node_command(1, &[start])).fails_last(2, &["raftctl key"]);
+            assert!(!cluster.data(1).join("identity").exists());
+        }
+    }
+}
+
+#[test]
+fn plain_node_and_client_do_not_follow_name_to_network() {
+    let test = "plain_node_and_client_do_not_follow_name_to_network";
+    if !is_in_own_network(test, "127.0.0.5 alpha\n", "") {
+        return;
+    }
+    let _node = listed("1=alpha:7101", &["--http", "alpha:8101"]).init();
+    std::fs::write(hosts_file(), "10.0.0.2 alpha\n127.0.0.6 alpha\n10.0.0.2 beta\n").unwrap();
+    for port in [7101, 8101] {
+        eventually("the new address", || TcpStream::connect(("127.0.0.6", port)).ok());
+        assert!(TcpStream::connect(("10.0.0.2", port)).is_err());
+    }
+    run(&["put", "--cluster", "1=alpha:7101", "key", "value"]).ok();
+
+    let other = std::net::TcpListener::bind("10.0.0.2:7101").unwrap();
+    other.set_nonblocking(true).unwrap();
+    let put = run(&["put", "--cluster", "1=beta:7101", "key", "value"]);
+    put.fails(2, &["10.0.0.2 is no loopback address", "--insecure"]);
+    assert!(other.accept().is_err(), "the client has connected");
 }

@@ -84,7 +84,7 @@ impl Start {
             self.check_automatic(&starting, has_state)?;
         }
         self.check_connector().await?;
-        starting.set_tls(self.connections.sockets.tls.as_ref().map(|tls| tls.status()));
+        starting.set_tls(self.connections.sockets.protection.tls.as_ref().map(|tls| tls.status()));
         let replica = starting.replica.clone();
         let node = self.storage.node;
         let start = async move {

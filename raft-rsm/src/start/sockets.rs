@@ -17,11 +17,11 @@ use crate::runtime::TokioRuntime;
 use crate::runtime::event_loop::EventLoop;
 use crate::runtime::{ThreadRuntime, blocking};
 use crate::transport::budget::{OPEN_FILES_MIN, open_files_max};
-use crate::transport::net::security::MaybeTls;
+use crate::transport::net::security::Protection;
 use crate::transport::net::socket::Network;
 use crate::transport::{
     BindError, Connector, Streams, TcpConnector, TcpLimits, TcpOptions, TcpTransport,
-    TransportFactory, bind_addresses,
+    TransportFactory, bind_name,
 };
 use crate::{Cluster, ClusterId, Identity, Quoted, Runtime, ServeError, Transport, check_address};
 
@@ -45,7 +45,7 @@ pub(crate) struct Sockets {
     pub(crate) runtime: Option<RuntimeKind>,
     /// The runtime that starts the threads of that event loop. `None` selects plain threads.
     pub(crate) loop_threads: Option<Arc<dyn Runtime>>,
-    pub(crate) tls: MaybeTls,
+    pub(crate) protection: Protection,
     pub(crate) streams: Option<Streams>,
     pub(crate) own_transport: Option<Arc<dyn TransportFactory>>,
 }
@@ -92,7 +92,7 @@ impl Sockets {
             limits: TcpLimits::default(),
             runtime: None,
             loop_threads: None,
-            tls: None,
+            protection: Protection::default(),
             streams: None,
             own_transport: None,
         }
@@ -116,7 +116,13 @@ impl Sockets {
         if let limit @ ..OPEN_FILES_MIN = open_files_max() {
             return Err(ServeError::OpenFiles { limit, needed: OPEN_FILES_MIN });
         }
-        if let Some(tls) = &self.tls
+        // Opening the port checks this too, but only after the start has read or created the data.
+        if let Some(Ok(address)) = self.listen_address().filter(|_| self.has_port()).map(str::parse)
+        {
+            let access = self.protection.access();
+            access.check_listen(address).map_err(|source| self.cannot_listen(source))?;
+        }
+        if let Some(tls) = &self.protection.tls
             && self.cluster.addresses().any(|(id, _)| id != self.id)
         {
             tls.check_for_peers().map_err(|problem| ServeError::Certificate { problem })?;
@@ -145,7 +151,7 @@ impl Sockets {
                 "your own transport carries all connections; choose one of both",
             );
         }
-        if self.own_transport.is_some() && self.tls.is_some() {
+        if self.own_transport.is_some() && self.protection.tls.is_some() {
             let problem =
                 "the library cannot encrypt your own transport; encrypt it there, or use streams";
             return refuse("tls", problem);
@@ -170,7 +176,7 @@ impl Sockets {
         {
             return refuse("advertise", &format!("{}: {problem}", Quoted(address)));
         }
-        if let Some(tls) = self.tls.as_ref().filter(|_| self.streams.is_some()) {
+        if let Some(tls) = self.protection.tls.as_ref().filter(|_| self.streams.is_some()) {
             let listed = self.cluster.addresses().map(|(_, address)| address);
             let mut addresses = listed.chain(self.advertise.as_deref());
             if let Err(denial) = addresses.try_for_each(|address| tls.check_address(address)) {
@@ -210,8 +216,9 @@ impl Prepared {
 
     pub(crate) async fn check_port(&self) -> Result<(), BindError> {
         let Some(address) = self.port() else { return Ok(()) };
+        let Sockets { id, cluster, protection, .. } = &self.sockets;
         let check = || async {
-            let bound = address.to_socket_addrs().and_then(|found| bind_addresses(found.collect()));
+            let bound = bind_name(address, *id, cluster, protection.access());
             bound.map(drop).map_err(|source| self.sockets.cannot_listen(source))
         };
         retry_while_held(&*self.runtime, is_in_use, check).await
@@ -268,8 +275,12 @@ impl Prepared {
             limits: sockets.limits.clone(),
         };
         let runtime = Arc::clone(&self.runtime);
-        let transport =
-            TcpTransport::create(self.network.clone(), options, sockets.tls.clone(), runtime)?;
+        let transport = TcpTransport::create(
+            self.network.clone(),
+            options,
+            sockets.protection.clone(),
+            runtime,
+        )?;
         let address = sockets.has_port().then(|| transport.local_address());
         Ok((transport, address))
     }
@@ -279,10 +290,10 @@ impl Prepared {
 impl TransportFactory for Prepared {
     fn connector(&self, id: Option<ClusterId>) -> Arc<dyn Connector> {
         let Prepared { sockets, runtime, network, .. } = self.clone();
-        let Sockets { cluster, limits, tls, own_transport, .. } = sockets;
+        let Sockets { cluster, limits, protection, own_transport, .. } = sockets;
         match own_transport {
             Some(factory) => factory.connector(id),
-            None => TcpConnector::create(network, cluster, id, limits, tls, runtime),
+            None => TcpConnector::create(network, cluster, id, limits, protection, runtime),
         }
     }
 

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 
 use raft_core::NodeId;
 
+use super::plain::{PortAccess, is_public};
 use crate::Cluster;
 use crate::addresses::host_in;
 
@@ -13,10 +14,10 @@ use crate::addresses::host_in;
 /// in use at another address.
 const FREE_PORT_ATTEMPTS_MAX: usize = 16;
 
-/// Opens a port of a node at `address`, `HOST:PORT`. The transports do this for
-/// [`TcpOptions::listen`](super::TcpOptions::listen). A program can open the ports of other protocols
-/// in the same way. If the name has several addresses, the transports listen on all of them, but this function
-/// returns only the socket of the first.
+/// The sockets of one port, each with the address that it is bound to.
+type Bound = Vec<(SocketAddr, TcpListener)>;
+
+/// Opens a port of a node at `address`, `HOST:PORT`.
 ///
 /// Debian maps a machine's own name to 127.0.1.1 in `/etc/hosts`, where other machines cannot reach it. So if
 /// the host name resolves only to loopback addresses, and `cluster` has nodes on other machines, the port is
@@ -25,32 +26,16 @@ const FREE_PORT_ATTEMPTS_MAX: usize = 16;
 /// way.
 ///
 /// # Errors
-/// The address cannot be resolved or does not belong to this machine, or the port is in use.
-pub fn listen(
-    address: &str,
-    node: NodeId,
-    cluster: &Cluster,
-) -> io::Result<(TcpListener, Option<String>)> {
-    let (sockets, name) = bind_name(address, node, cluster)?;
-    let (_, first) = sockets.into_iter().next().ok_or(io::ErrorKind::AddrNotAvailable)?;
-    Ok((first, name))
-}
-
-/// The sockets of one port, each with the address that it is bound to.
-type Bound = Vec<(SocketAddr, TcpListener)>;
-
-/// Like [`listen`], but returns all sockets.
-///
-/// # Errors
-/// Those of [`listen`].
+/// The address cannot be resolved or does not belong to this machine, `access` refuses it, or the port is in use.
 pub fn bind_name(
     address: &str,
     node: NodeId,
     cluster: &Cluster,
+    access: PortAccess,
 ) -> io::Result<(Bound, Option<String>)> {
     let mut addresses = Vec::from_iter(address.to_socket_addrs()?);
     if addresses.iter().any(is_public) {
-        let sockets = bind_addresses(addresses)?;
+        let sockets = bind_addresses(addresses, access)?;
         if !sockets.iter().any(|(open, _)| is_public(open)) {
             let problem =
                 "of the addresses of this name, this machine has only the loopback address";
@@ -60,7 +45,7 @@ pub fn bind_name(
     }
     let is_localhost = address.contains("localhost") || address.parse::<SocketAddr>().is_ok();
     if is_localhost || !has_peer_elsewhere(node, cluster) {
-        return Ok((bind_addresses(addresses)?, None));
+        return Ok((bind_addresses(addresses, access)?, None));
     }
     for address in &mut addresses {
         let every_address = match address {
@@ -69,7 +54,7 @@ pub fn bind_name(
         };
         address.set_ip(every_address);
     }
-    let sockets = bind_addresses(addresses)?;
+    let sockets = bind_addresses(addresses, access)?;
     let bound = sockets.first().ok_or(io::ErrorKind::AddrNotAvailable)?.0;
     tracing::warn!(name = address, address = %bound, "the name has only loopback addresses here; listening on all");
     let host = address.rsplit_once(':').map(|(host, _)| host);
@@ -83,8 +68,10 @@ pub fn bind_name(
 /// and clients need.
 ///
 /// # Errors
-/// The port cannot be opened at any address, or is in use at a public one and open only on loopback addresses.
-pub fn bind_addresses(mut addresses: Vec<SocketAddr>) -> io::Result<Bound> {
+/// `access` refuses one of the addresses. Or the port cannot be opened at any address, or is in use at a public one
+/// and open only on loopback addresses.
+pub fn bind_addresses(mut addresses: Vec<SocketAddr>, access: PortAccess) -> io::Result<Bound> {
+    addresses.iter().try_for_each(|address| access.check_listen(*address))?;
     addresses.sort_by_key(|address| !is_public(address));
     let wants_free_port = addresses.iter().any(|address| address.port() == 0);
     let mut attempts = 1;
@@ -191,10 +178,6 @@ fn covers(open: &SocketAddr, address: &SocketAddr) -> bool {
     open.ip().is_unspecified() || open.ip().to_canonical() == address.ip().to_canonical()
 }
 
-pub(super) fn is_public(address: &SocketAddr) -> bool {
-    !address.ip().to_canonical().is_loopback()
-}
-
 /// Returns whether any other node of the cluster is on a different machine. A name that cannot be resolved
 /// counts as a different machine, because this machine's own names resolve even without a name server.
 fn has_peer_elsewhere(node: NodeId, cluster: &Cluster) -> bool {
@@ -219,7 +202,7 @@ mod tests {
 
     fn listens_on(listen: &str, peer: &str) -> SocketAddr {
         let cluster = format!("1={listen},2={peer}").parse().unwrap();
-        super::listen(listen, NodeId(1), &cluster).unwrap().0.local_addr().unwrap()
+        bind_name(listen, NodeId(1), &cluster, PortAccess::Anyone).unwrap().0[0].0
     }
 
     #[test]
@@ -236,6 +219,18 @@ mod tests {
 
     fn addresses(ips: &[&str], port: u16) -> Vec<SocketAddr> {
         ips.iter().map(|ip| SocketAddr::new(ip.parse().unwrap(), port)).collect()
+    }
+
+    fn bind_addresses(addresses: Vec<SocketAddr>) -> io::Result<Bound> {
+        super::bind_addresses(addresses, PortAccess::Anyone)
+    }
+
+    #[test]
+    fn plain_port_is_refused_if_any_address_is_public() {
+        for ips in [&["0.0.0.0"][..], &["::"], &["127.0.0.1", ABSENT]] {
+            let error = super::bind_addresses(addresses(ips, 0), PortAccess::OwnUser).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::PermissionDenied, "{ips:?}");
+        }
     }
 
     fn addresses_of(sockets: &Bound) -> Vec<SocketAddr> {

@@ -20,7 +20,7 @@ use super::Tls;
 use super::net::caller::Caller;
 use super::net::context::Context;
 use super::net::endpoint::{Delivery, Endpoint};
-use super::net::security::MaybeTls;
+use super::net::security::Protection;
 use super::net::socket::Network;
 use super::{
     BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service, TcpLimits, TcpOptions,
@@ -37,18 +37,36 @@ macro_rules! transport_and_connector {
 
         impl $transport {
             /// Creates the transport and binds its port. It accepts and dials no connections before
-            /// [`Transport::start`].
+            /// [`Transport::start`]. It has no TLS, so it serves only its
+            /// [own user](super::PortAccess::OwnUser).
             ///
             /// # Errors
-            /// The listen address is invalid, or the port is in use.
+            /// The listen address is invalid or no loopback address, or the port is in use.
             pub fn bind(
                 options: TcpOptions,
                 runtime: Arc<$runtime>,
             ) -> Result<Arc<Self>, BindError> {
-                Self::create($network(Arc::clone(&runtime)), options, None, runtime)
+                Self::create(
+                    $network(Arc::clone(&runtime)),
+                    options,
+                    Protection::default(),
+                    runtime,
+                )
             }
 
-            /// Does the same as [`Self::bind`], with mutual TLS. `None` means plain TCP.
+            /// Does the same as [`Self::bind`] on any address. Every program that reaches the port can read and
+            /// change all data.
+            ///
+            /// # Errors
+            /// The listen address is invalid, or the port is in use.
+            pub fn bind_insecure(
+                options: TcpOptions,
+                runtime: Arc<$runtime>,
+            ) -> Result<Arc<Self>, BindError> {
+                Self::create($network(Arc::clone(&runtime)), options, Protection::INSECURE, runtime)
+            }
+
+            /// Does the same as [`Self::bind`], with mutual TLS and on any address. `None` means [`Self::bind`].
             ///
             /// # Errors
             /// The listen address is invalid, or the port is in use.
@@ -58,13 +76,14 @@ macro_rules! transport_and_connector {
                 tls: impl Into<Option<Tls>>,
                 runtime: Arc<$runtime>,
             ) -> Result<Arc<Self>, BindError> {
-                Self::create($network(Arc::clone(&runtime)), options, Tls::erased(tls), runtime)
+                let protection = Protection { tls: Tls::erased(tls), is_insecure: false };
+                Self::create($network(Arc::clone(&runtime)), options, protection, runtime)
             }
 
             pub(crate) fn create(
                 network: Network,
                 options: TcpOptions,
-                tls: MaybeTls,
+                protection: Protection,
                 runtime: Arc<dyn Runtime>,
             ) -> Result<Arc<Self>, BindError> {
                 let connector = $connector::create(
@@ -72,11 +91,12 @@ macro_rules! transport_and_connector {
                     options.peers.clone(),
                     Some(options.identity.cluster),
                     options.limits.clone(),
-                    tls.clone(),
+                    protection.clone(),
                     Arc::clone(&runtime),
                 );
                 let span = node_span(options.identity.node);
-                let context = Context::new(network, runtime, options.limits.clone(), tls, span);
+                let limits = options.limits.clone();
+                let context = Context::new(network, runtime, limits, protection, span);
                 Ok(Arc::new(Self(Endpoint::bind(options, context)?, connector)))
             }
 
@@ -168,7 +188,8 @@ macro_rules! transport_and_connector {
         impl $connector {
             /// Creates a connector for the nodes at these addresses. With a cluster id, the connector calls
             /// no nodes of other clusters. Without a cluster id, it accepts nodes of any cluster at these
-            /// addresses, until its [`Client`](crate::Client) has selected a cluster.
+            /// addresses, until its [`Client`](crate::Client) has selected a cluster. The connector has no TLS, so
+            /// it dials only loopback addresses.
             #[must_use]
             pub fn new(
                 nodes: Cluster,
@@ -176,10 +197,23 @@ macro_rules! transport_and_connector {
                 limits: TcpLimits,
                 runtime: Arc<$runtime>,
             ) -> Arc<Self> {
-                Self::create($network(Arc::clone(&runtime)), nodes, cluster, limits, None, runtime)
+                let network = $network(Arc::clone(&runtime));
+                Self::create(network, nodes, cluster, limits, Protection::default(), runtime)
             }
 
-            /// Does the same as [`Self::new`], with mutual TLS. `None` means plain TCP.
+            /// Does the same as [`Self::new`], but sends plain text to any address.
+            #[must_use]
+            pub fn insecure(
+                nodes: Cluster,
+                cluster: Option<ClusterId>,
+                limits: TcpLimits,
+                runtime: Arc<$runtime>,
+            ) -> Arc<Self> {
+                let network = $network(Arc::clone(&runtime));
+                Self::create(network, nodes, cluster, limits, Protection::INSECURE, runtime)
+            }
+
+            /// Does the same as [`Self::new`], with mutual TLS and for any address. `None` means [`Self::new`].
             #[cfg(feature = "tls")]
             #[must_use]
             pub fn with_tls(
@@ -190,7 +224,8 @@ macro_rules! transport_and_connector {
                 runtime: Arc<$runtime>,
             ) -> Arc<Self> {
                 let network = $network(Arc::clone(&runtime));
-                Self::create(network, nodes, cluster, limits, Tls::erased(tls), runtime)
+                let protection = Protection { tls: Tls::erased(tls), is_insecure: false };
+                Self::create(network, nodes, cluster, limits, protection, runtime)
             }
 
             pub(crate) fn create(
@@ -198,10 +233,10 @@ macro_rules! transport_and_connector {
                 nodes: impl Into<Addresses>,
                 cluster: Option<ClusterId>,
                 limits: TcpLimits,
-                tls: MaybeTls,
+                protection: Protection,
                 runtime: Arc<dyn Runtime>,
             ) -> Arc<Self> {
-                let context = Context::new(network, runtime, limits, tls, Span::none());
+                let context = Context::new(network, runtime, limits, protection, Span::none());
                 Arc::new(Self(Caller::new(nodes.into(), cluster, context)))
             }
 

@@ -2,7 +2,8 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `files` | reads the certificate's folder |
+//! | `files` | reads the key file or the folder |
+//! | `key` | creates cluster keys, and signs certificates with them |
 //! | `credentials` | builds the rustls configurations, and verifies certificates against the certificate authorities |
 //! | `revocations` | checks the revocation lists |
 //! | `trial` | tests the files with an in-memory handshake |
@@ -18,6 +19,7 @@ mod connection;
 mod credentials;
 mod errors;
 mod files;
+mod key;
 mod reload;
 mod revocations;
 mod trial;
@@ -25,8 +27,8 @@ mod unsupported;
 mod x509;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
@@ -39,7 +41,8 @@ pub use self::certificate::Certificate;
 use self::connection::{TlsConnection, host_of};
 use self::credentials::Credentials;
 pub use self::errors::TlsError;
-use self::files::{CERTIFICATE, Files};
+use self::files::{CERTIFICATE, Files, file_of};
+use self::key::AnyHost;
 use self::reload::Reload;
 use self::revocations::Issuers;
 use self::trial::Owner;
@@ -61,10 +64,30 @@ const RETRY_PAUSE_FACTOR: u32 = 50;
 const WARN_AGAIN: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
 
-/// A node's or a client's certificate, and the certificate authorities that it trusts. Clones share the same
-/// state.
+/// The key of a node or a client, and the certificate authorities that it trusts. Clones share the same state.
 ///
-/// Both are read from a folder of PEM files:
+/// A *cluster key* is one file for all nodes and clients, which [`Tls::create_key`] creates. It fits every address,
+/// and its holder has all rights.
+///
+/// ```no_run
+/// # use raft_rsm::{Cluster, ConnectOptions, NodeId, ServeOptions, StateMachine};
+/// use raft_rsm::transport::Tls;
+///
+/// # async fn start<M: StateMachine>(cluster: &Cluster, machine: M) -> Result<(), Box<dyn std::error::Error>> {
+/// let raft = ServeOptions::auto(cluster, NodeId(1), "/var/lib/counter")
+///     .tls(Tls::open("cluster.key")?)
+///     .serve(machine)
+///     .await?;
+/// let client = ConnectOptions::new(cluster).tls(Tls::open("cluster.key")?).connect::<M>();
+/// # Ok(())
+/// # }
+/// ```
+///
+/// The file may consist of several keys. This side then uses the first one, and trusts the holders of all of them.
+///
+/// # Separate certificates
+///
+/// To revoke single nodes and clients, give each of them a folder of PEM files instead:
 ///
 /// | file | contents |
 /// |---|---|
@@ -79,25 +102,13 @@ const WARNINGS_MAX: usize = 8;
 /// for a node, and `raft://CLUSTER/ROLE/NAME` for a client. `CLUSTER` is a name of your choice, and `ROLE` is
 /// `read`, `write` or `operator`. A node's certificate must also be valid for the host in the node's address.
 ///
+/// # Changes
+///
 /// Changed files take effect within a second, and open connections move to a new certificate without losing a
 /// request. A changed file is ignored if a test handshake with it fails: see [`Tls::reload`]. A connection
 /// ends within five seconds after the other side's certificate has expired or was revoked, or after its
 /// authority was removed. The authority that has issued this side's own certificate is an exception: even if
 /// it is removed from `ca.crt`, it stays trusted until `tls.crt` is replaced.
-///
-/// ```no_run
-/// # use raft_rsm::{Begin, Cluster, ConnectOptions, NodeId, ServeOptions, StateMachine};
-/// use raft_rsm::transport::Tls;
-///
-/// # async fn start<M: StateMachine>(cluster: &Cluster, machine: M) -> Result<(), Box<dyn std::error::Error>> {
-/// let raft = ServeOptions::new(cluster, NodeId(1), "/var/lib/counter", Begin::Again)
-///     .tls(Tls::open("certs/node1")?)
-///     .serve(machine)
-///     .await?;
-/// let client = ConnectOptions::new(cluster).tls(Tls::open("certs/write")?).connect::<M>();
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone)]
 pub struct Tls {
     shared: Arc<Shared>,
@@ -108,7 +119,8 @@ pub struct Tls {
 type Roles = dyn Fn(&Certificate<'_>) -> Option<Principal> + Send + Sync;
 
 struct Shared {
-    dir: PathBuf,
+    /// The key file or the folder.
+    path: PathBuf,
     /// The node that uses the certificate, once it has started.
     owner: OnceLock<Owner>,
     /// The files from which `current` was built. The lock is held during a reload, so that an older read cannot
@@ -121,17 +133,17 @@ struct Shared {
 }
 
 impl Tls {
-    /// Reads the files in `dir`. A thread watches them until the last clone is dropped.
+    /// Reads a key file, or the files in a folder. A thread watches them until the last clone is dropped.
     ///
     /// # Errors
     /// A file is missing or invalid, or no handshake can ever succeed with the files, for example because of
     /// an unsupported key or hash. An expired certificate is not an error. Before the function returns an
     /// error, it waits 250 ms and reads the files again, because a renewal may be replacing them.
-    pub fn open(dir: impl Into<PathBuf>) -> Result<Tls, TlsError> {
-        let dir = dir.into();
+    pub fn open(path: impl Into<PathBuf>) -> Result<Tls, TlsError> {
+        let path = path.into();
         let load = || {
-            let files = Files::read(&dir);
-            Credentials::tried(&dir, &files).map(|credentials| (files, credentials))
+            let files = Files::read(&path);
+            Credentials::tried(&path, &files).map(|credentials| (files, credentials))
         };
         let (files, credentials) = load().or_else(|_| {
             thread::sleep(READ_EACH);
@@ -141,7 +153,7 @@ impl Tls {
         let refused = Cause::ALL.map(|cause| (cause.name().to_owned(), 0)).into();
         let shared = Arc::new(Shared {
             current: Mutex::new(Arc::new(credentials)),
-            dir,
+            path,
             owner: OnceLock::new(),
             files: Mutex::new(files),
             status: Mutex::new(TlsStatus { refused, ..TlsStatus::default() }),
@@ -149,9 +161,44 @@ impl Tls {
         });
         let watched = Arc::downgrade(&shared);
         thread::Builder::new().name("raft-tls".to_owned()).spawn(move || watch(&watched)).map_err(
-            |error| TlsError::at(&shared.dir, format!("cannot start a thread: {error}")),
+            |error| TlsError::at(&shared.path, format!("cannot start a thread: {error}")),
         )?;
         Ok(Tls { shared, accepts_plain: false, roles: Arc::new(|client| client.principal.clone()) })
+    }
+
+    /// Creates a cluster key in a new file, and opens it. Do this once, and copy the file to all nodes and clients.
+    /// On Unix, only the file's owner can read it.
+    ///
+    /// # Errors
+    /// The file exists already, or cannot be written.
+    pub fn create_key(path: impl AsRef<Path>) -> Result<Tls, TlsError> {
+        Tls::create(path.as_ref(), key::generate())
+    }
+
+    /// Creates a key in a new file, signs it with this cluster key, and opens it. Its holder has only the name and
+    /// the role of `client`. The nodes accept it for as long as they trust this cluster key.
+    ///
+    /// # Errors
+    /// This is no cluster key, the client's name is not ASCII, or the file exists already or cannot be written.
+    pub fn create_client_key(
+        &self,
+        path: impl AsRef<Path>,
+        client: &Principal,
+    ) -> Result<Tls, TlsError> {
+        let Some(signer) = &self.current().signer else {
+            return Err(TlsError::at(&self.shared.path, "only a cluster key can sign other keys"));
+        };
+        Tls::create(path.as_ref(), signer.client_key(client))
+    }
+
+    fn create(path: &Path, text: Result<String, rcgen::Error>) -> Result<Tls, TlsError> {
+        let text = text.map_err(|error| TlsError::at(path, format!("cannot sign: {error}")))?;
+        key::write_new(path, &text).map_err(|error| {
+            let is_taken = error.kind() == io::ErrorKind::AlreadyExists;
+            let advice = if is_taken { "; keep this key, or choose another name" } else { "" };
+            TlsError::at(path, format!("{error}{advice}"))
+        })?;
+        Tls::open(path)
     }
 
     /// Also accepts connections without TLS, and dials a node without TLS if it does not answer the TLS
@@ -166,7 +213,7 @@ impl Tls {
     /// refuses the client. The default function returns [`Certificate::principal`].
     ///
     /// The node calls the function when a client connects, after it has verified the certificate. The
-    /// function must not block. It never gets the certificate of a node or of another cluster.
+    /// function must not block. It never gets a cluster key, or the certificate of a node or of another cluster.
     #[must_use]
     pub fn roles(
         self,
@@ -183,15 +230,28 @@ impl Tls {
     /// other changed files take effect.
     pub fn reload(&self) -> Result<(), TlsError> {
         let mut used = lock(&self.shared.files);
-        self.shared.adopt(&mut used, &Files::read(&self.shared.dir))
+        self.shared.adopt(&mut used, &Files::read(&self.shared.path))
     }
 
     /// Returns the current rustls configuration, for use in another server on this node, such as an HTTPS
     /// server. Call this method for each connection. The configuration **also accepts clients without a
     /// certificate**.
+    ///
+    /// With a cluster key, the server's certificate names the host that the client asks for. If clients dial an IP
+    /// address of a network, use [`Tls::server_config_at`].
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.current().open_server)
+        self.server_config_at(Vec::new())
+    }
+
+    /// Like [`Tls::server_config`]. With a cluster key, the server's certificate also fits these IP addresses.
+    #[must_use]
+    pub fn server_config_at(&self, addresses: Vec<IpAddr>) -> Arc<ServerConfig> {
+        let current = self.current();
+        let Some(signer) = current.signer.clone() else { return Arc::clone(&current.open_server) };
+        let mut config = ServerConfig::clone(&current.open_server);
+        config.cert_resolver = Arc::new(AnyHost { signer, addresses });
+        Arc::new(config)
     }
 
     /// Returns the client that has presented `chain` in a completed handshake with
@@ -224,7 +284,7 @@ fn watch(shared: &Weak<Shared>) {
         thread::sleep(READ_EACH);
         let Some(shared) = shared.upgrade() else { return };
         let mut used = lock(&shared.files);
-        let read = Files::read(&shared.dir);
+        let read = Files::read(&shared.path);
         let now = Instant::now();
         if previous.as_ref() != Some(&read) {
             previous = Some(read);
@@ -242,10 +302,10 @@ impl Shared {
     fn adopt(&self, used: &mut Files, read: &Files) -> Result<(), TlsError> {
         let old = Arc::clone(&lock(&self.current));
         let owner = self.owner.get();
-        let (new, result) = Reload { dir: &self.dir, used: (used, &old), read, owner }.decide();
+        let (new, result) = Reload { path: &self.path, used: (used, &old), read, owner }.decide();
         let is_changed = new.is_some();
         if let Some((files, credentials)) = new {
-            tracing::info!(dir = ?self.dir, "read the changed TLS files");
+            tracing::info!(path = ?self.path, "read the changed TLS files");
             self.warn_of_effects(&credentials, &old);
             *used = files;
             *lock(&self.current) = Arc::new(credentials);
@@ -303,12 +363,12 @@ impl Security for Tls {
     }
 
     fn check_for_peers(&self) -> Result<(), String> {
-        let path = self.shared.dir.join(CERTIFICATE);
+        let path = file_of(&self.shared.path, CERTIFICATE);
         self.current().check_for_peers().map_err(|denial| TlsError::at(&path, denial).0)
     }
 
     fn check_address(&self, address: &str) -> Result<(), Denial> {
-        host_of(address).map(drop)
+        self.current().expected_host(address).map(drop)
     }
 
     fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial> {
@@ -345,7 +405,7 @@ impl Security for Tls {
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tls")
-            .field("dir", &self.shared.dir)
+            .field("path", &self.shared.path)
             .field("accepts_plain", &self.accepts_plain)
             .finish_non_exhaustive()
     }

@@ -21,7 +21,7 @@ const CONFIG: &str = "config-file";
 const CONFIG_VARIABLE: &str = "RAFT_CONFIG";
 
 /// The options that have the same meaning in all commands.
-pub(super) const COMMON: [&str; 4] = ["cluster", "cluster-id", "tls", "timeout"];
+pub(super) const COMMON: [&str; 5] = ["cluster", "cluster-id", "tls", "insecure", "timeout"];
 
 /// Pairs of a command and an option, where the option means the same as it does in the command `node`.
 const AS_IN_NODE: [(&str, &str); 6] = [

@@ -16,7 +16,7 @@ use crate::NodeArgs;
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::http::{Server, Serving};
-use crate::node::process::{NodeProcess, warn_of_plain_http};
+use crate::node::process::NodeProcess;
 use crate::node::settings::{NodeSettings, SNAPSHOT_LOG_BYTES};
 use crate::node::systemd::notify;
 use crate::stdio::say;
@@ -40,7 +40,8 @@ const HELP: &str = "\
 Example, for the first start and for all later ones:
   export RAFT_CLUSTER=1=10.0.0.1:7101,2=10.0.0.2:7101,3=10.0.0.3:7101
   export RAFT_CLUSTER_ID=6f1c02d49be37a55
-  {program} host --id 1 --data /var/lib/db --tls 'certs/node{id}' --http 0.0.0.0:8101
+  export RAFT_TLS=cluster.key    # from `{program} key cluster.key`, the same on all hosts
+  {program} host --id 1 --data /var/lib/db --http 0.0.0.0:8101
 
 A host with an empty directory has no groups: see `{program} group --help`. To add a host, start it with a --cluster that \
 lists it too. The options for timing and snapshots apply to each group.
@@ -183,6 +184,7 @@ fn options(settings: &NodeSettings) -> Result<HostOptions, Failure> {
             limits.connections_max = *connections_max;
             limits.handshakes_max = limits.handshakes_max.max(connections_max / 8);
         });
+    let options = if settings.is_insecure { options.insecure() } else { options };
     let options = match crate::streams::current() {
         // After `use_streams`, run on the current tokio runtime instead, because the application's streams
         // depend on that runtime.
@@ -200,7 +202,6 @@ fn say_ready(settings: &NodeSettings, status: &HostStatus, http: Option<SocketAd
     if let Some(http) = http {
         let protocol = if settings.tls.is_some() { "HTTPS" } else { "HTTP" };
         line.push_str(&format!(", serves {protocol} on {http}"));
-        warn_of_plain_http(settings, address.parse().ok(), http);
     }
     if settings.prints_json {
         line =

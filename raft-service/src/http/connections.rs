@@ -179,6 +179,11 @@ impl Connections {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
+            // This check comes first, so that another user cannot displace the connections of clients.
+            if let Err(error) = self.guard.admit(&stream) {
+                self.close_with(stream, &error);
+                continue;
+            }
             match self.enter() {
                 Some(connection) => {
                     let counted = CountedConnection { connections: Arc::clone(&self), connection };
@@ -229,13 +234,17 @@ impl Connections {
         Some(connection)
     }
 
-    /// Sends an error response, and closes the connection once the client has read it.
     fn refuse(&self, stream: TcpStream) {
         self.count_refusal();
+        self.close_with(stream, &too_many_connections());
+    }
+
+    /// Sends an error response, and closes the connection once the client has read it.
+    fn close_with(&self, stream: TcpStream, error: &HttpError) {
         let Ok(mut stream) = stream.into_std() else { return };
         // This write does not block, because the socket's send buffer is still empty and the response fits
         // into it.
-        let _ = std::io::Write::write(&mut stream, &too_many_connections().on_the_wire());
+        let _ = std::io::Write::write(&mut stream, &error.on_the_wire());
         if let Ok(stream) = TcpStream::from_std(stream) {
             self.close_refused(stream);
         }
@@ -503,10 +512,13 @@ mod tests {
     const REQUEST: &str = "GET / HTTP/1.1\r\nhost: x\r\n\r\n";
     const BEGUN_REQUEST: &str = "GET / HTTP/1.1\r\nho";
 
+    fn guard() -> Guard {
+        Guard::new(&crate::http::Options::new("127.0.0.1:0")).unwrap()
+    }
+
     /// Returns for how many seconds the server keeps a connection whose client sends only `sent`.
     async fn seconds_open(policy: Policy, sent: &str) -> u64 {
-        let connections =
-            Arc::new(Connections::new(1, policy, ConnectionBudget::new(), Guard::default()));
+        let connections = Arc::new(Connections::new(1, policy, ConnectionBudget::new(), guard()));
         let connection = connections.enter().unwrap();
         let counted = CountedConnection { connections, connection };
         let (stream, mut client) = tokio::io::duplex(1024);
@@ -541,7 +553,7 @@ mod tests {
     /// Sends `first`, and after a second `rest` and another request. Returns the number of responses.
     async fn responses_to(first: &str, rest: &str) -> usize {
         let connections =
-            Connections::new(1, Policy::ReplaceIdle, ConnectionBudget::new(), Guard::default());
+            Connections::new(1, Policy::ReplaceIdle, ConnectionBudget::new(), guard());
         let connection = connections.enter().unwrap();
         let counted = CountedConnection { connections: Arc::new(connections), connection };
         let (stream, mut client) = tokio::io::duplex(1 << 20);
@@ -584,7 +596,7 @@ mod tests {
     /// Returns a port at its limit, on which each connection has a request under way.
     fn full_port() -> (Arc<Connections>, Vec<UnderWay>) {
         let connections =
-            Connections::new(5, Policy::ReplaceIdle, ConnectionBudget::new(), Guard::default());
+            Connections::new(5, Policy::ReplaceIdle, ConnectionBudget::new(), guard());
         let entered = Vec::from_iter((0..5).map(|_| connections.enter().unwrap()));
         entered.iter().for_each(|it| it.under_way.store(1, Ordering::Relaxed));
         (Arc::new(connections), entered.into_iter().map(UnderWay).collect())

@@ -1,15 +1,15 @@
 //! TLS for HTTP connections, and the role that a certificate or a bearer token gives a request.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
-use raft_rsm::transport::{Tls, TlsError};
+use raft_rsm::transport::{PortAccess, Tls, TlsError};
 use raft_rsm::{Access, Principal};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -17,6 +17,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::{TlsAcceptor, rustls};
 
 use super::error::HttpError;
+use super::server::Options;
 use super::slow_client::WriteTimeout;
 use super::tokens::{Tokens, hash};
 
@@ -45,10 +46,12 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
 
-/// Decides which clients may send which requests. Without TLS, it allows all requests.
-#[derive(Debug, Default)]
+/// Decides which clients may send which requests. Without TLS, it decides only who may connect.
+#[derive(Debug)]
 pub(super) struct Guard {
+    access: PortAccess,
     tls: Option<Tls>,
+    own_addresses: Vec<IpAddr>,
     tokens: Tokens,
     refused: Mutex<BTreeMap<&'static str, Refusals>>,
 }
@@ -80,7 +83,8 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 impl Guard {
-    pub(super) fn new(tls: Option<Tls>, tokens: Option<PathBuf>) -> Result<Guard, String> {
+    pub(super) fn new(options: &Options) -> Result<Guard, String> {
+        let Options { tls, tokens, .. } = options.clone();
         if tokens.is_some() && tls.is_none() {
             return Err(
                 "--http-tokens needs --tls, or others could read the tokens on the network"
@@ -90,7 +94,28 @@ impl Guard {
         let tokens = tokens.map(Tokens::open).transpose()?.unwrap_or_default();
         let codes = ["handshake", "tls-required", "unauthenticated", "forbidden"];
         let refused = codes.map(|code| (code, Refusals::default()));
-        Ok(Guard { tls, tokens, refused: Mutex::new(refused.into()) })
+        Ok(Guard {
+            access: options.access(),
+            tls,
+            own_addresses: options.own_ip_addresses(),
+            tokens,
+            refused: Mutex::new(refused.into()),
+        })
+    }
+
+    /// Checks that the user of a new connection may use the port.
+    pub(super) fn admit(&self, stream: &TcpStream) -> Result<(), HttpError> {
+        let check = || self.access.check_accepted(stream.local_addr()?, stream.peer_addr()?);
+        check().map_err(|error| {
+            if error.kind() != io::ErrorKind::PermissionDenied {
+                return HttpError::unavailable(
+                    "busy",
+                    format!("cannot check the caller's user: {error}"),
+                );
+            }
+            self.report("forbidden", stream.peer_addr().ok(), &error.to_string());
+            HttpError::new(StatusCode::FORBIDDEN, "forbidden", error)
+        })
     }
 
     /// Performs the TLS handshake if the client begins one. Returns `None` if it fails.
@@ -109,8 +134,10 @@ impl Guard {
                 ));
             }
         };
-        let accepted =
-            TlsAcceptor::from(tls.server_config()).accept(WriteTimeout::new(stream)).await;
+        let dialled = stream.local_addr().ok().map(|local| local.ip().to_canonical());
+        let config =
+            tls.server_config_at(self.own_addresses.iter().copied().chain(dialled).collect());
+        let accepted = TlsAcceptor::from(config).accept(WriteTimeout::new(stream)).await;
         let stream =
             accepted.inspect_err(|error| self.report("handshake", from, &explain(error))).ok()?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
@@ -214,7 +241,7 @@ impl Guard {
 
 /// Returns a short reason for a failed handshake. The error text of rustls is not used directly, because it
 /// can contain hundreds of numbers.
-fn explain(error: &std::io::Error) -> String {
+fn explain(error: &io::Error) -> String {
     let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     of_tls.map_or_else(|| error.to_string(), |error| TlsError::from(error).to_string())
 }

@@ -15,8 +15,8 @@ use crate::output::print_line;
 #[command(after_help = named("\
 Example:
   TOKEN=$({program} token --file tokens --role write --name deploy)
-  {program} node ... --tls certs/node1 --http 127.0.0.1:8101 --http-tokens tokens
-  curl --cacert certs/ca.crt -H \"Authorization: Bearer $TOKEN\" https://127.0.0.1:8101/v1/members
+  {program} node ... --tls cluster.key --http 127.0.0.1:8101 --http-tokens tokens
+  curl --cacert cluster.key -H \"Authorization: Bearer $TOKEN\" https://127.0.0.1:8101/v1/members
 
 The command prints the token once. The file gets only its SHA-256 hash. Copy the file to every node: a running node reads \
 it within a second. To revoke a token, delete its line.

@@ -65,7 +65,7 @@ fn start(tokio: &Runtime) -> (Site<()>, [SocketAddr; 2]) {
             }
         });
         let options = site.begin_options(id, Begin::Anew).tokio(tokio.handle().clone());
-        site.serve(id, options.streams(streams.clone())).unwrap();
+        site.serve(id, options.streams(streams.clone()).insecure()).unwrap();
         tokio.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 streams.accept(Stream(stream));

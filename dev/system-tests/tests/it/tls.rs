@@ -8,6 +8,7 @@ mod connections;
 mod files;
 mod forwarding;
 mod hosts;
+mod keys;
 mod load;
 mod plain_addresses;
 mod refusals;

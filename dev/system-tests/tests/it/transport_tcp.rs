@@ -125,3 +125,9 @@ fn bind_error_names_an_address_in_use() {
     let address = first.local_address().to_string();
     assert_contains(&bind(&address).unwrap_err(), &[&address]);
 }
+
+#[test]
+fn transport_without_tls_refuses_a_network() {
+    let bound = TcpTransport::bind(options(NodeId(1), "0.0.0.0:0"), Arc::new(ThreadRuntime::new()));
+    test_cluster::assert_fails(bound, "raftctl key");
+}

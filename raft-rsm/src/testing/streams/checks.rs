@@ -10,6 +10,7 @@ use super::StreamsUnderTest;
 use super::flow::Calls;
 use super::harness::{BUFFERS_BYTES_MAX, Harness, STALL, Transfer, directions};
 use crate::testing::changing_members::{self, Parts};
+use crate::transport::net::security::Protection;
 use crate::transport::net::socket::Network;
 use crate::transport::{Streams, TcpLimits, TcpOptions, TcpTransport};
 use crate::{Cluster, ClusterId, Identity, Runtime, Transport};
@@ -267,7 +268,7 @@ impl Parts for OnStreams<'_> {
             limits: limits_for(self.under_test.patience()),
         };
         let network = Network::Streams(streams, Arc::clone(&runtime));
-        let transport = TcpTransport::create(network, options, None, runtime);
+        let transport = TcpTransport::create(network, options, Protection::INSECURE, runtime);
         let transport = transport.expect("each server needs its own `Streams`");
         (Member::of_incarnation(node, incarnation, address), transport)
     }

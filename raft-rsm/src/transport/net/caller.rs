@@ -380,7 +380,8 @@ mod tests {
             |_| async { Err::<Cursor<Vec<u8>>, _>(io::ErrorKind::ConnectionRefused.into()) };
         let network = Network::Streams(Streams::new(refuse), at_once());
         let span = tracing::Span::none();
-        let context = Context::new(network, at_once(), TcpLimits::default(), None, span);
+        let context =
+            Context::new(network, at_once(), TcpLimits::default(), Default::default(), span);
         let caller = Caller::new("1=10.0.0.1:1".parse().unwrap(), None, context);
         caller.learn(&[(NodeId(1), "10.0.0.2:2".to_owned())]);
         let call = caller.call(NodeId(1), Bytes::new(), Duration::from_secs(30));
@@ -404,7 +405,8 @@ mod tests {
         };
         let network = Network::Streams(Streams::new(identify_and_refuse), at_once());
         let span = tracing::Span::none();
-        let context = Context::new(network, at_once(), TcpLimits::default(), None, span);
+        let context =
+            Context::new(network, at_once(), TcpLimits::default(), Default::default(), span);
         let caller = CALLER.get_or_init(|| Caller::new(TUNNEL.parse().unwrap(), None, context));
         caller.learn(&[(NodeId(1), MEMBER.to_owned())]);
         block_on(caller.call(NodeId(1), Bytes::new(), Duration::from_secs(30))).unwrap_err();

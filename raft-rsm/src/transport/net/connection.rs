@@ -15,7 +15,7 @@ use raft_core::NodeId;
 use super::batch::WriteBatch;
 use super::frame::FrameDecoder;
 use super::security::{Cause, Cipher, Denial, MaybeTls};
-use super::socket::{Socket, is_timeout};
+use super::socket::{ByteStream, Socket, is_timeout};
 use crate::codec::refusal::REQUIRES_TLS;
 use crate::sync::lock;
 use crate::{Principal, Quoted};
@@ -70,6 +70,10 @@ impl Connection {
         self.cipher().is_some()
     }
 
+    pub(crate) fn stream(&self) -> &dyn ByteStream {
+        &*self.socket.stream
+    }
+
     /// Returns whether this side has replied to a TLS handshake message, which shows that the other side speaks
     /// TLS.
     pub(crate) fn has_answered(&self) -> bool {
@@ -85,7 +89,7 @@ impl Connection {
     /// application has passed a principal to `Streams::accept_as`, that principal must identify `node` too.
     /// Call this only after the first frame has arrived, because only then is the TLS handshake complete.
     pub(crate) fn authenticate_node(&self, node: NodeId) -> Result<(), Denial> {
-        if let Some(named) = self.socket.stream.principal().filter(|it| it.node != Some(node)) {
+        if let Some(named) = self.socket.stream.principal().filter(|it| !it.may_be_node(node)) {
             let name = Quoted(&named.name);
             let reason = format!("the stream was accepted for {name}, and not for node {node}");
             return Err(Denial::new(Cause::Identity, reason));
@@ -108,7 +112,7 @@ impl Connection {
         check: impl FnOnce(&mut dyn Cipher) -> Result<T, Denial>,
     ) -> Result<Option<T>, Denial> {
         if !self.is_tls() && self.tls.as_ref().is_some_and(|tls| !tls.accepts_plain()) {
-            let reason = format!("{REQUIRES_TLS}; connect with a certificate");
+            let reason = format!("{REQUIRES_TLS}; connect with its cluster key or a certificate");
             return Err(Denial::new(Cause::Plain, reason));
         }
         let checked = self.cipher().map(|cipher| check(&mut **lock(cipher))).transpose()?;
@@ -133,7 +137,7 @@ impl Connection {
         let cipher = match (received, &self.tls) {
             ([TLS_HANDSHAKE, ..], Some(tls)) => Some(Mutex::new(tls.cipher(None)?)),
             ([TLS_HANDSHAKE, ..], None) => {
-                let reason = "the other side uses TLS, but this node has no certificate";
+                let reason = "the other side uses TLS, but this node has no certificate or key";
                 return Err(io::Error::other(reason));
             }
             _ => None,

@@ -17,11 +17,11 @@ use super::connection::Connection;
 use super::counters::Counters;
 use super::resolver::Resolver;
 use super::runs::RunId;
-use super::security::{Denial, MaybeTls, one_line};
+use super::security::{Denial, MaybeTls, Protection, one_line};
 use super::socket::{ByteStream, Network, Socket, is_disconnection};
 use crate::runtime::within;
 use crate::sync::lock;
-use crate::transport::TcpLimits;
+use crate::transport::{PortAccess, TcpLimits};
 use crate::{Runtime, with_causes};
 
 /// The minimum time between two warnings of the same kind.
@@ -37,6 +37,7 @@ pub(crate) struct Context {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) limits: TcpLimits,
     pub(crate) tls: MaybeTls,
+    pub(crate) access: PortAccess,
     pub(crate) counters: Counters,
     pub(crate) resolver: Resolver,
     pub(crate) run: RunId,
@@ -70,7 +71,7 @@ impl Context {
         network: Network,
         runtime: Arc<dyn Runtime>,
         limits: TcpLimits,
-        tls: MaybeTls,
+        protection: Protection,
         span: Span,
     ) -> Arc<Context> {
         span.in_scope(|| limits.warn_of_extremes());
@@ -82,7 +83,8 @@ impl Context {
             run: RunId(runtime.random()),
             runtime,
             limits: limits.with_valid_keep_alive(),
-            tls,
+            access: protection.access(),
+            tls: protection.tls,
             counters: Counters::default(),
             resolver: Resolver::new(),
             tasks_ended: tasks_ended.shared(),
@@ -150,7 +152,9 @@ impl Context {
     pub(crate) fn report(&self, denial: &Denial, from: Option<SocketAddr>) {
         match &self.tls {
             Some(tls) => tls.report(denial, from),
-            None if self.may_warn(denial.cause.name()) => tracing::warn!("refused: {denial}"),
+            None if self.may_warn(denial.cause.name()) => {
+                tracing::warn!(from = from.map(tracing::field::display), "refused: {denial}");
+            }
             None => {}
         }
     }

@@ -46,7 +46,7 @@ pub(crate) enum Failure {
     Unreachable,
     /// The node closed the connection at the start of TLS.
     NoTls,
-    /// One side refused the other's certificate during the TLS handshake.
+    /// One side refused the other's certificate during the TLS handshake, or this side has no key for the address.
     Denied(Cause),
     /// One side refused the other after the hello.
     Refused(Refusal),
@@ -82,6 +82,14 @@ impl DialError {
             );
         }
         DialError(Failure::Unreachable, text)
+    }
+
+    /// Converts an error of [`crate::transport::PortAccess`].
+    fn of_access(address: &str, error: &io::Error) -> DialError {
+        if error.kind() != io::ErrorKind::PermissionDenied {
+            return DialError::unreachable(address, error);
+        }
+        DialError(Failure::Denied(Cause::Plain), format!("{address}: {error}"))
     }
 
     fn stopped() -> DialError {
@@ -149,6 +157,10 @@ async fn dial_host(
     let mut failed = None;
     while !context.is_stopped() {
         if let Some((sender, to)) = untried.next() {
+            if let Err(error) = context.access.check_dial(to) {
+                failed.get_or_insert_with(|| DialError::of_access(address, &error));
+                continue;
+            }
             let task_context = Arc::clone(context);
             context.spawn("net-connect", async move {
                 let socket = task_context.connect(timeout, task_context.network.connect(to)).await;
@@ -222,6 +234,13 @@ async fn greet(
     if let Err(refused) = verdict {
         let text = format!("{address} {REFUSED}{refused}");
         return Err(DialError(Failure::Refused(refused.refusal), text));
+    }
+    if context.network.streams().is_none() {
+        let is_client = hello.dialler == Dialler::Client;
+        let addresses = connection.stream().addresses();
+        addresses
+            .and_then(|(local, peer)| context.access.check_dialled(local, peer, is_client))
+            .map_err(|error| DialError::of_access(address, &error))?;
     }
     connection.authenticate_node(identity.node).map_err(ReadError::Denied).map_err(failed)?;
     let is_right_cluster = hello.cluster.is_none_or(|cluster| cluster == identity.cluster);

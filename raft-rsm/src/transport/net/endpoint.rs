@@ -21,7 +21,6 @@ use crate::maps::map_of;
 use crate::runtime::{within, yield_now};
 use crate::sync::lock;
 use crate::transport::budget::open_files_max;
-use crate::transport::listen::is_public;
 use crate::transport::{BindError, Inbox, Packet, Service, TcpOptions};
 use crate::{Cluster, ClusterId, Identity, Incarnation, TlsStatus};
 
@@ -80,7 +79,7 @@ impl Endpoint {
     ) -> Result<Arc<Endpoint>, BindError> {
         let failed = |source| BindError { address: options.listen.clone(), source };
         let Port { listener, sockets, local_address, advertised } =
-            context.network.listen(&options).map_err(failed)?;
+            context.network.listen(&options, context.access).map_err(failed)?;
         let has_name = local_address.is_some_and(|bound| !bound.ip().is_unspecified())
             && options.listen.parse::<SocketAddr>().is_err();
         let endpoint = Arc::new(Endpoint {
@@ -127,12 +126,7 @@ impl Endpoint {
             let limit = open_files_max();
             tracing::warn!(%me, "the limit of {limit} open files allows only {fit} of {wanted} client connections; raise it (`ulimit -n`)");
         }
-        let Some(tls) = &self.context.tls else {
-            if let Some(address) = self.local_address.filter(is_public) {
-                tracing::warn!(%me, %address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
-            }
-            return;
-        };
+        let Some(tls) = &self.context.tls else { return };
         if tls.accepts_plain() {
             let address = self.local_address.map(tracing::field::display);
             tracing::warn!(%me, address, "this node also accepts connections without TLS, which have all rights");

@@ -1,5 +1,6 @@
 //! Accepts incoming connections, answers their handshake, and cleans up when they end.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use raft_core::NodeId;
 use super::accepted::{Admission, Admitted, PacedListener, PeerId, admit};
 use super::batch::WriteBatch;
 use super::connection::Connection;
+use super::context::Context;
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameKind};
 use super::handshake::{
@@ -16,9 +18,10 @@ use super::handshake::{
 use super::packets::receive_packets;
 use super::reader::{FrameReader, ReadError};
 use super::runs::{Connected, NO_RUN_ID, Process, RunId};
+use super::security::{Cause, Denial};
 use crate::codec::refusal::NO_DATA;
 use crate::sync::{OnDrop, lock};
-use crate::transport::FOREIGN_PEERS_MAX;
+use crate::transport::{FOREIGN_PEERS_MAX, PortAccess};
 use crate::{ClusterId, Identity, Incarnation, Principal};
 
 /// The wait after a failed accept. The usual cause is too many open files, which is temporary.
@@ -192,14 +195,19 @@ fn authorize(
     connection: &Connection,
     hello: &Hello,
 ) -> Result<Option<Principal>, Refused> {
+    let deny = |denial: Denial| {
+        endpoint.context.report(&denial, connection.peer_address);
+        Refusal::Denied.because(denial.reason)
+    };
+    check_access(&endpoint.context, connection).map_err(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied => deny(Denial::new(Cause::Plain, error.to_string())),
+        _ => Refusal::Busy.because(format!("the node cannot check the caller's user: {error}")),
+    })?;
     let client = match hello.dialler {
         Dialler::Peer { node, .. } => connection.authenticate_node(node).map(|()| None),
         Dialler::Client => connection.authenticate_client(),
     };
-    let client = client.map_err(|denial| {
-        endpoint.context.report(&denial, connection.peer_address);
-        Refusal::Denied.because(denial.reason)
-    })?;
+    let client = client.map_err(deny)?;
     let Identity { cluster, node, .. } = endpoint.identity;
     if hello.cluster != Some(cluster)
         && let Some(text) = endpoint.delivery().and_then(|delivery| delivery.service.waits_for())
@@ -208,6 +216,22 @@ fn authorize(
         return Err(Refusal::Other.because(reason));
     }
     Ok(client)
+}
+
+/// Checks that the kernel or the application vouches for the dialling side, if the node needs that.
+fn check_access(context: &Context, connection: &Connection) -> io::Result<()> {
+    let stream = connection.stream();
+    if context.access == PortAccess::Anyone || stream.principal().is_some() {
+        return Ok(());
+    }
+    if context.network.streams().is_some() {
+        let problem = "the node has no key, so it does not know who has opened this stream; give it a key with \
+                       `ServeOptions::tls`, or name the caller with `Streams::accept_as`, or allow all callers with \
+                       `ServeOptions::insecure`";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
+    }
+    let (local, peer) = stream.addresses()?;
+    context.access.check_accepted(local, peer)
 }
 
 /// Reads the [`RunId`] (a random id of the peer's process) that follows the hello. Refuses the peer if it is

@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use raft_core::NodeId;
 
 use super::batch::WriteBatch;
+use crate::transport::PortAccess;
 use crate::{Principal, TlsStatus};
 
 /// The maximum length of the reason in a [`Denial`], in characters before escaping.
@@ -17,6 +18,22 @@ const REASON_CHARS_MAX: usize = 512;
 
 /// `None` means plain TCP.
 pub(crate) type MaybeTls = Option<Arc<dyn Security>>;
+
+/// How the user has chosen to protect the connections of a node or a client.
+#[derive(Clone, Default)]
+pub(crate) struct Protection {
+    pub(crate) tls: MaybeTls,
+    /// Whether plain connections may involve other machines and users. It has no effect with TLS.
+    pub(crate) is_insecure: bool,
+}
+
+impl Protection {
+    pub(crate) const INSECURE: Protection = Protection { tls: None, is_insecure: true };
+
+    pub(crate) fn access(&self) -> PortAccess {
+        PortAccess::of(self.tls.is_some(), self.is_insecure)
+    }
+}
 
 /// The TLS configuration of one node or client.
 pub(crate) trait Security: Send + Sync {

@@ -65,6 +65,11 @@ pub(crate) trait ByteStream: Send + Sync {
         None
     }
 
+    /// Returns the local address and the peer's address. Fails if a TCP connection was reset.
+    fn addresses(&self) -> io::Result<(SocketAddr, SocketAddr)> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns the client or node on the other side, if the application has authenticated it.
     fn principal(&self) -> Option<&Principal> {
         None

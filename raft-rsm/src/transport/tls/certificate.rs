@@ -9,7 +9,7 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use super::errors::of_webpki;
 use super::x509::Fields;
-use super::{Roles, unsupported};
+use super::{Roles, key, unsupported};
 use crate::Principal;
 use crate::panics::catch;
 use crate::transport::net::security::{Cause, Denial};
@@ -55,6 +55,10 @@ impl<'a> Certificate<'a> {
         Ok(Certificate { der, uris, dns_names, principal: None })
     }
 
+    fn is_of_cluster_key(&self) -> bool {
+        self.uris.contains(&key::URI)
+    }
+
     fn claims(&self) -> impl Iterator<Item = Claim<'a>> {
         self.uris.iter().filter_map(|uri| {
             let (cluster, path) = uri.strip_prefix("raft://")?.split_once('/')?;
@@ -82,6 +86,11 @@ pub(super) fn clusters(chain: &[CertificateDer<'_>]) -> Result<Vec<String>, Deni
     Ok(Certificate::first_of(chain)?.claims().map(|claim| claim.cluster.to_owned()).collect())
 }
 
+/// Returns whether this is one of the two certificates of a cluster key.
+pub(super) fn is_of_cluster_key(der: &CertificateDer<'_>) -> bool {
+    Certificate::first_of(std::slice::from_ref(der)).is_ok_and(|it| it.is_of_cluster_key())
+}
+
 pub(super) fn is_of_node(chain: &[CertificateDer<'_>]) -> bool {
     Certificate::first_of(chain)
         .is_ok_and(|first| first.claims().any(|claim| claim.node().is_some()))
@@ -93,13 +102,14 @@ pub(super) fn check_node(
     clusters: &[String],
     node: NodeId,
 ) -> Result<(), Denial> {
-    let claims = Certificate::first_of(chain)?.claims_in(clusters)?;
-    if claims.iter().any(|claim| claim.node() == Some(node)) {
+    let certificate = Certificate::first_of(chain)?;
+    let claims = certificate.claims_in(clusters)?;
+    if certificate.is_of_cluster_key() || claims.iter().any(|claim| claim.node() == Some(node)) {
         return Ok(());
     }
     let shown = describe(chain);
     let reason = format!(
-        "node {node} has {shown}, but needs one with the URI raft://{}/node/{node}",
+        "node {node} has {shown}, but needs one with the URI raft://{}/node/{node}, or a cluster key",
         clusters.first().map_or("CLUSTER", String::as_str)
     );
     Err(Denial::new(Cause::Identity, reason))
@@ -113,6 +123,9 @@ pub(super) fn client(
 ) -> Result<Principal, Denial> {
     let mut certificate = Certificate::first_of(chain)?;
     let claims = certificate.claims_in(clusters)?;
+    if certificate.is_of_cluster_key() {
+        return Ok(Principal::of_cluster_key());
+    }
     if let Some(node) = claims.iter().find_map(Claim::node) {
         return Ok(Principal::of_node(node));
     }
@@ -130,6 +143,9 @@ pub(super) fn client(
 
 /// Describes a certificate for use in an error message, for example "the certificate of node 3".
 pub(super) fn describe(chain: &[CertificateDer<'_>]) -> String {
+    if chain.first().is_some_and(is_of_cluster_key) {
+        return "the cluster key".to_owned();
+    }
     let claim = Certificate::first_of(chain).ok().and_then(|first| first.claims().next());
     match claim.map(|claim| (claim.node(), claim.name)) {
         Some((Some(node), _)) => format!("the certificate of node {node}"),

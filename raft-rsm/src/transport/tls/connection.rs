@@ -31,7 +31,7 @@ const FIRST_RECORD_BYTES: usize = 4096;
 pub(super) struct TlsConnection {
     tls: Tls,
     rustls: Connection,
-    /// The host that this side has dialled. `None` on the accepting side.
+    /// The host that the dialled side must prove to be. `None` on the accepting side.
     dialled: Option<ServerName<'static>>,
     /// The credentials against which the other side's certificate was last verified.
     credentials: Arc<Credentials>,
@@ -46,7 +46,7 @@ pub(super) struct TlsConnection {
 impl TlsConnection {
     pub(super) fn new(tls: Tls, dialled: Option<&str>) -> io::Result<TlsConnection> {
         let credentials = tls.current();
-        let dialled = dialled.map(host_of).transpose()?;
+        let dialled = dialled.map(|address| credentials.expected_host(address)).transpose()?;
         let rustls = match dialled.clone() {
             Some(host) => {
                 ClientConnection::new(Arc::clone(&credentials.client), host).map(Into::into)

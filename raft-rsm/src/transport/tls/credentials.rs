@@ -10,15 +10,17 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::Ticketer;
 use rustls::crypto::ring::sign::any_supported_type;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
+use super::connection::host_of;
 use super::errors::{TlsError, explain};
-use super::files::{AUTHORITIES, CERTIFICATE, Files, KEY, REVOCATIONS, parse};
+use super::files::{AUTHORITIES, CERTIFICATE, Files, KEY, REVOCATIONS, file_of, parse};
+use super::key::{self, Signer};
 use super::revocations::Issuers;
 use super::x509::Fields;
 use super::{certificate, unsupported};
@@ -29,6 +31,10 @@ use crate::transport::net::security::Denial;
 pub(super) struct Credentials {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) authorities: Vec<CertificateDer<'static>>,
+    /// Whether one of the authorities is a cluster key.
+    trusts_cluster_key: bool,
+    /// `None` unless this side holds a cluster key.
+    pub(super) signer: Option<Arc<Signer>>,
     pub(super) list_issuers: Issuers,
     /// The cluster names in the certificate's `raft://` URIs.
     pub(super) clusters: Vec<String>,
@@ -45,27 +51,25 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    pub(super) fn new(dir: &Path, files: &Files) -> Result<Credentials, TlsError> {
-        let at = |name, problem: String| TlsError::at(&dir.join(name), problem);
+    pub(super) fn new(path: &Path, files: &Files) -> Result<Credentials, TlsError> {
+        let at = |name, problem: String| TlsError::at(&file_of(path, name), problem);
         let provider = Arc::new(provider());
 
-        let (chain, key) = files.own.as_ref().map_err(TlsError::clone)?;
-        let own = certified_key(dir, chain, key)?;
+        let (own, signer) = own_key(path, files)?;
         let chain = own.cert.clone();
         let clusters =
             certificate::clusters(&chain).map_err(|denial| at(CERTIFICATE, denial.reason))?;
         let own = Arc::new(SingleCertAndKey::from(own));
 
-        let authorities = files.authorities.as_ref().map_err(TlsError::clone)?;
-        let authorities = parse(dir, AUTHORITIES, authorities)?;
+        let authorities = authorities(path, files)?;
         let roots = Arc::new(roots(&authorities).map_err(|problem| at(AUTHORITIES, problem))?);
         let lists = files.revocations.as_ref().map_err(TlsError::clone)?.as_ref();
-        let lists = lists.map_or(Ok(Vec::new()), |lists| parse(dir, REVOCATIONS, lists))?;
+        let lists = lists.map_or(Ok(Vec::new()), |lists| parse(path, REVOCATIONS, lists))?;
         let known = [Fields::of_all(&authorities), Fields::of_all(&chain[1..])].concat();
         let list_issuers =
             Issuers::check(&lists, &known).map_err(|problem| at(REVOCATIONS, problem))?;
 
-        let bad_list = |error| TlsError::at(&dir.join(REVOCATIONS), error);
+        let bad_list = |error| TlsError::at(&file_of(path, REVOCATIONS), error);
         // Allow an unknown revocation status, because an authority without a revocation list has revoked
         // nothing.
         let of_servers =
@@ -80,7 +84,7 @@ impl Credentials {
         let of_anonymous = of_clients.clone().allow_unauthenticated().build().map_err(bad_list)?;
         let of_clients = of_clients.build().map_err(bad_list)?;
 
-        let failed = |error: rustls::Error| TlsError::at(dir, error);
+        let failed = |error: rustls::Error| TlsError::at(path, error);
         let server = |verifier| {
             let mut server = ServerConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(&[&TLS13])?
@@ -102,6 +106,8 @@ impl Credentials {
                 .unwrap_or(0),
             expires_at_seconds: ends.min().unwrap_or(0),
             chain,
+            trusts_cluster_key: authorities.iter().any(certificate::is_of_cluster_key),
+            signer,
             authorities,
             list_issuers,
             clusters,
@@ -112,6 +118,11 @@ impl Credentials {
             of_servers,
             replaced_at: OnceLock::new(),
         })
+    }
+
+    /// Returns the host that the certificate of the node at `address` must name.
+    pub(super) fn expected_host(&self, address: &str) -> Result<ServerName<'static>, Denial> {
+        host_of(if self.trusts_cluster_key { key::HOST } else { address })
     }
 
     /// Verifies a certificate in the same way as a full handshake would at this moment. `dialled` is the host
@@ -153,11 +164,46 @@ fn roots(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, Strin
     Ok(roots)
 }
 
+fn authorities(path: &Path, files: &Files) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let text = files.authorities.as_ref().map_err(TlsError::clone)?;
+    let mut all: Vec<CertificateDer<'static>> = parse(path, AUTHORITIES, text)?;
+    if !files.is_key_file {
+        return Ok(all);
+    }
+    // Suppose that a client's key was appended to a node's file. If the node trusted the client's certificate as an
+    // authority, the client could give itself any role.
+    all.retain(certificate::is_of_cluster_key);
+    if all.is_empty() {
+        let problem = "the file is no cluster key; create one with `raftctl key`, or give the folder of the certificate";
+        return Err(TlsError::at(path, problem));
+    }
+    Ok(all)
+}
+
+/// Returns this side's certificate and key, and a signer if that is a cluster key.
+fn own_key(path: &Path, files: &Files) -> Result<(CertifiedKey, Option<Arc<Signer>>), TlsError> {
+    let (chain, key) = files.own.as_ref().map_err(TlsError::clone)?;
+    let chain = parse(path, CERTIFICATE, chain)?;
+    let key = parse(path, KEY, key)?.remove(0);
+    let mut own = certified_key(path, chain, &key)?;
+    if files.is_key_file {
+        // The other certificates are authorities, or belong to another key.
+        own.cert.truncate(1);
+    }
+    let is_signer = own.cert.first().is_some_and(certificate::is_of_cluster_key);
+    let signer = is_signer.then(|| Signer::new(&key, Arc::clone(&own.key))).transpose();
+    let signer = signer.map_err(|error| TlsError::at(&file_of(path, KEY), error))?;
+    Ok((own, signer.map(Arc::new)))
+}
+
 /// Loads the private key, and moves the matching certificate to the start of the chain, because some tools
 /// write the authorities' certificates first.
-fn certified_key(dir: &Path, chain: &[u8], key: &[u8]) -> Result<CertifiedKey, TlsError> {
-    let mut chain: Vec<CertificateDer<'static>> = parse(dir, CERTIFICATE, chain)?;
-    let key = any_supported_type(&parse(dir, KEY, key)?.remove(0)).ok();
+fn certified_key(
+    path: &Path,
+    mut chain: Vec<CertificateDer<'static>>,
+    key: &PrivateKeyDer<'_>,
+) -> Result<CertifiedKey, TlsError> {
+    let key = any_supported_type(key).ok();
     let public = key.as_ref().and_then(|key| Some(key.public_key()?.to_vec()));
     let place = chain.iter().position(|certificate| {
         Fields::parse(certificate).is_some_and(|fields| public.as_deref() == Some(fields.key_info))
@@ -170,10 +216,13 @@ fn certified_key(dir: &Path, chain: &[u8], key: &[u8]) -> Result<CertifiedKey, T
     let has_issued_none = |one: &&Fields<'_>| all.iter().all(|other| other.issuer != one.subject);
     let Some(own) = all.iter().find(has_issued_none).or(all.first()) else {
         let problem = "the certificate is not valid X.509; copy it again";
-        return Err(TlsError::at(&dir.join(CERTIFICATE), problem));
+        return Err(TlsError::at(&file_of(path, CERTIFICATE), problem));
     };
     if let Some(problem) = unsupported::key(own, true) {
-        return Err(TlsError::at(&dir.join(CERTIFICATE), format!("the certificate {problem}")));
+        return Err(TlsError::at(
+            &file_of(path, CERTIFICATE),
+            format!("the certificate {problem}"),
+        ));
     }
     let problem = match public {
         Some(_) => format!(
@@ -184,5 +233,5 @@ fn certified_key(dir: &Path, chain: &[u8], key: &[u8]) -> Result<CertifiedKey, T
             unsupported::KEYS
         ),
     };
-    Err(TlsError::at(&dir.join(KEY), problem))
+    Err(TlsError::at(&file_of(path, KEY), problem))
 }

@@ -32,7 +32,7 @@ impl From<&Error> for TlsError {
 /// How messages refer to the other side's certificate during a handshake, when its owner is not known yet.
 pub(super) const THEIRS: &str = "the certificate of the other side";
 
-const UNTRUSTED: &str = "is not signed by a trusted authority; compare ca.crt on both sides, and append any intermediate certificates to tls.crt";
+const UNTRUSTED: &str = "is not signed by a trusted authority; give both sides the same cluster key, or compare ca.crt on both sides and append any intermediate certificates to tls.crt";
 const REVOKED: &str = "is revoked; issue a new one";
 const PURPOSE: &str = "is not for this purpose; the extendedKeyUsage of a node needs serverAuth and clientAuth, that of a client clientAuth";
 const MALFORMED: &str = "is not valid X.509; issue it again";

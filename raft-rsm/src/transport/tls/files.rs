@@ -1,8 +1,8 @@
-//! Reads the folder with the TLS files, and decodes them from PEM.
+//! Reads a key file or a folder with TLS files, and decodes them from PEM.
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustls::pki_types::pem::PemObject;
 
@@ -21,6 +21,8 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// another cannot be read.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Files {
+    /// Whether all parts come from one key file.
+    pub(super) is_key_file: bool,
     /// The certificate and its key.
     pub(super) own: Result<(Vec<u8>, Vec<u8>), TlsError>,
     pub(super) authorities: Result<Vec<u8>, TlsError>,
@@ -28,7 +30,26 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn read(dir: &Path) -> Files {
+    pub(super) fn read(path: &Path) -> Files {
+        if path.is_dir() { Files::of_folder(path) } else { Files::of_key(path) }
+    }
+
+    fn of_key(path: &Path) -> Files {
+        let all = read_limited(path).map_err(|error| {
+            let problem = format!(
+                "{error}; TLS needs a cluster key from `raftctl key`, or a folder with {CERTIFICATE}, {KEY} and {AUTHORITIES}"
+            );
+            TlsError::at(path, problem)
+        });
+        Files {
+            is_key_file: true,
+            own: all.clone().map(|all| (all.clone(), all)),
+            authorities: all.clone(),
+            revocations: all.map(|_| None),
+        }
+    }
+
+    fn of_folder(dir: &Path) -> Files {
         let read = |name| {
             read_limited(&dir.join(name)).map_err(|error| {
                 let problem = format!(
@@ -52,8 +73,13 @@ impl Files {
             // valid again.
             Err(error) => Err(error.clone()),
         };
-        Files { own, authorities, revocations }
+        Files { is_key_file: false, own, authorities, revocations }
     }
+}
+
+/// Returns the file that holds the part `name`, for an error message. `path` is a key file or a folder.
+pub(super) fn file_of(path: &Path, name: &str) -> PathBuf {
+    if path.is_dir() { path.join(name) } else { path.to_owned() }
 }
 
 fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
@@ -67,7 +93,7 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Parses all PEM items of type `T` from the contents of the file `name`. Fails if there is none.
 pub(super) fn parse<T: PemObject>(
-    dir: &Path,
+    path: &Path,
     name: &str,
     bytes: &[u8],
 ) -> Result<Vec<T>, TlsError> {
@@ -83,7 +109,7 @@ pub(super) fn parse<T: PemObject>(
     match parsed.filter(|_| !text.contains("B\0E\0G\0I\0N")) {
         Some(items) if !items.is_empty() => Ok(items),
         parsed => {
-            Err(TlsError::at(&dir.join(name), no_items(name, bytes, &text, parsed.is_some())))
+            Err(TlsError::at(&file_of(path, name), no_items(name, bytes, &text, parsed.is_some())))
         }
     }
 }

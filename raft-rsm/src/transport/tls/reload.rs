@@ -3,13 +3,13 @@
 //! The folder has three parts: the revocation lists, the authorities, and the certificate with its
 //! key. A bad part must not stop the cluster, and must not hold back a good part. Parts can also depend on each
 //! other, such as a new authority and a certificate that it has issued. So the reload first tries all changed
-//! parts together, and then falls back to subsets of them.
+//! parts together, and then falls back to subsets of them. A key file takes effect as a whole, or not at all.
 
 use std::path::Path;
 
 use super::credentials::Credentials;
 use super::errors::TlsError;
-use super::files::{AUTHORITIES, CERTIFICATE, Files, REVOCATIONS};
+use super::files::{AUTHORITIES, CERTIFICATE, Files, REVOCATIONS, file_of};
 use super::trial::Owner;
 
 /// The folder's three parts, as bit flags. Their combinations are tried in descending numeric order. So if
@@ -19,7 +19,7 @@ const TRUSTED: u8 = 2;
 const REVOKED: u8 = 4;
 
 pub(super) struct Reload<'a> {
-    pub(super) dir: &'a Path,
+    pub(super) path: &'a Path,
     /// The files in use, and their credentials.
     pub(super) used: (&'a Files, &'a Credentials),
     pub(super) read: &'a Files,
@@ -49,6 +49,9 @@ impl Reload<'_> {
             Ok(new) => return (Some(new), Ok(())),
             Err(error) => error,
         };
+        if read.is_key_file {
+            return (None, Err(TlsError(format!("{error} (the change has no effect)"))));
+        }
         let mut subsets = (1..changed).rev().filter(|parts| parts & !changed == 0);
         let found = subsets.find_map(|parts| Some((parts, self.attempt(parts).ok()?)));
         let (taken, new) = found.unzip();
@@ -64,12 +67,14 @@ impl Reload<'_> {
         let (used, old) = self.used;
         let source = |part| if parts & part == 0 { used } else { self.read };
         let files = Files {
+            is_key_file: self.read.is_key_file,
             own: source(OWN).own.clone(),
             authorities: source(TRUSTED).authorities.clone(),
             revocations: source(REVOKED).revocations.clone(),
         };
-        let new = Credentials::tried(self.dir, &files)?;
-        new.check_successor_of(old, self.owner).map_err(|denial| TlsError::at(self.dir, denial))?;
+        let new = Credentials::tried(self.path, &files)?;
+        new.check_successor_of(old, self.owner)
+            .map_err(|denial| TlsError::at(self.path, denial))?;
         if parts & REVOKED != 0 {
             let now = &new.list_issuers;
             let before = &old.list_issuers;
@@ -81,7 +86,7 @@ impl Reload<'_> {
             if files.authorities != self.read.authorities {
                 checked = checked.and_then(|()| now.check_keeps_all_of(before));
             }
-            checked.map_err(|problem| TlsError::at(&self.dir.join(REVOCATIONS), problem))?;
+            checked.map_err(|problem| TlsError::at(&file_of(self.path, REVOCATIONS), problem))?;
         }
         Ok((files, new))
     }

@@ -17,7 +17,7 @@ use rustls::{
 
 use super::credentials::Credentials;
 use super::errors::{TlsError, explain, is_final};
-use super::files::{CERTIFICATE, Files};
+use super::files::{CERTIFICATE, Files, file_of};
 use super::x509::Fields;
 use super::{certificate, unsupported};
 use crate::transport::net::security::{Cause, Denial};
@@ -46,12 +46,12 @@ struct Failure {
 
 impl Credentials {
     /// Builds the credentials, and refuses files with which no connection can ever succeed.
-    pub(super) fn tried(dir: &Path, files: &Files) -> Result<Credentials, TlsError> {
-        let credentials = Credentials::new(dir, files)?;
+    pub(super) fn tried(path: &Path, files: &Files) -> Result<Credentials, TlsError> {
+        let credentials = Credentials::new(path, files)?;
         let is_node = certificate::is_of_node(&credentials.chain);
         match credentials.trial(if is_node { Side::Accepting(None) } else { Side::Dialling }) {
             Err(Failure { denial, is_final: true }) => {
-                Err(TlsError::at(&dir.join(CERTIFICATE), denial))
+                Err(TlsError::at(&file_of(path, CERTIFICATE), denial))
             }
             Ok(()) | Err(Failure { is_final: false, .. }) => Ok(credentials),
         }

@@ -25,7 +25,8 @@ fn joining_node_gets_its_addresses_right() {
     refuses(format!("--cluster {}", site.first_members(3)), "check the addresses");
     refuses(format!("--cluster {first}"), "use --listen");
     refuses(format!("--cluster {first} --listen {wildcard}"), "set --advertise");
-    let options = format!("--join --cluster {first} --listen {wildcard} --advertise {own}");
+    let options =
+        format!("--join --cluster {first} --listen {wildcard} --advertise {own} --insecure");
     site.launch_ready(&[2], &options);
     operate(&site, 1, &format!("add --id 2 --address {own} --json"));
     wait_for_total(&site, 2, "");

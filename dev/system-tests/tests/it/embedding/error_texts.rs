@@ -128,7 +128,7 @@ fn failure_of_a_stream_is_logged_once() {
         let of_streams = trap.clone();
         let mut site = stopped(members(2), move |id, options| {
             let streams = if id == 1 { of_streams.streams(&pipes) } else { pipes.dialler(None) };
-            options.streams(pipes.serve(&address(id), streams))
+            options.streams(pipes.serve(&address(id), streams)).insecure()
         });
         trap.arm();
         (1..=2).for_each(|id| site.begin(id, Begin::Anew));

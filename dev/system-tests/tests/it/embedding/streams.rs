@@ -25,6 +25,8 @@ fn principal_limits_the_requests_of_a_stream() {
     assert_eq!(block_on(client(Access::Read).query(&())), Ok(4));
     assert_fails(block_on(client(Access::Read).propose_once(b"first", &1)), "role");
     assert_eq!(block_on(client(Access::Write).propose_once(b"second", &1)), Ok(5));
+    let unnamed = site.connect_options().streams(pipes.dialler(None)).connect::<Sum>();
+    assert_fails(block_on(unnamed.status(NodeId(1))), "`Streams::accept_as`");
     let backup = site.path("backup");
     assert_fails(block_on(client(Access::Write).back_up(NodeId(1), &backup, |_, _| ())), "role");
 }

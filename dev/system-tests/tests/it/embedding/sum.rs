@@ -98,7 +98,7 @@ pub(crate) fn members(count: u64) -> Cluster {
 
 pub(crate) fn on_pipes(pipes: &Pipes) -> impl Fn(u64, ServeOptions) -> ServeOptions + use<> {
     let pipes = pipes.clone();
-    move |id, options| options.streams(pipes.server(&address(id), None))
+    move |id, options| options.streams(pipes.server(&address(id), None)).insecure()
 }
 
 pub(crate) fn client_on(site: &Site, pipes: &Pipes) -> Client<Sum> {

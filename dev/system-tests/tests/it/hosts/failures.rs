@@ -79,7 +79,7 @@ fn replaced_host_that_returns_finds_its_successor_after_a_failed_call() {
     site.set_connect_options(move |options| options.streams(dialler.clone()));
     let start = |site: &mut Site, id| {
         let streams = pipes.server(site.address(id), None);
-        site.start_host(id, |host| host.streams(streams));
+        site.start_host(id, |host| host.streams(streams).insecure());
     };
     (1..=3).for_each(|id| start(&mut site, id));
     site.create(ONE, &[1, 2, 3]).unwrap();
@@ -91,7 +91,7 @@ fn replaced_host_that_returns_finds_its_successor_after_a_failed_call() {
         let is_cut_off = unreachable.lock().unwrap().as_ref() == Some(&address);
         all.clone().dial(if is_cut_off { "nowhere".to_owned() } else { address }, None)
     });
-    site.hosts.insert(4, block_on(old.streams(streams).serve()).unwrap());
+    site.hosts.insert(4, block_on(old.streams(streams).insecure().serve()).unwrap());
     let members = || site.hosts[&1].groups().remove(0).configuration;
     // The leader removes the learner again as soon as it hears the successor, which may be too soon for a poll.
     let is_refused =

@@ -135,4 +135,8 @@ impl ByteStream for MioStream {
     fn peer_address(&self) -> Option<SocketAddr> {
         self.stream.socket.peer_addr().ok()
     }
+
+    fn addresses(&self) -> io::Result<(SocketAddr, SocketAddr)> {
+        Ok((self.stream.socket.local_addr()?, self.stream.socket.peer_addr()?))
+    }
 }

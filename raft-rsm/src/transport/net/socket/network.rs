@@ -11,8 +11,8 @@ use crate::identity::{check_address, check_any_address};
 use crate::runtime::TokioRuntime;
 use crate::runtime::event_loop::EventLoop;
 use crate::sync::lock;
-use crate::transport::TcpOptions;
 use crate::transport::listen::bind_name;
+use crate::transport::{PortAccess, TcpOptions};
 
 /// The source of streams: TCP on the library's event loop, TCP on tokio, or the application. Clones share
 /// their event loop.
@@ -89,8 +89,8 @@ impl Network {
         check(address).is_ok()
     }
 
-    pub(crate) fn listen(&self, options: &TcpOptions) -> io::Result<Port> {
-        let Some(streams) = self.streams() else { return self.open_port(options) };
+    pub(crate) fn listen(&self, options: &TcpOptions, access: PortAccess) -> io::Result<Port> {
+        let Some(streams) = self.streams() else { return self.open_port(options, access) };
         Ok(Port {
             listener: streams.listen()?,
             sockets: Weak::new(),
@@ -99,8 +99,9 @@ impl Network {
         })
     }
 
-    fn open_port(&self, options: &TcpOptions) -> io::Result<Port> {
-        let (bound, name) = bind_name(&options.listen, options.identity.node, &options.peers)?;
+    fn open_port(&self, options: &TcpOptions, access: PortAccess) -> io::Result<Port> {
+        let (bound, name) =
+            bind_name(&options.listen, options.identity.node, &options.peers, access)?;
         let first = bound.first().ok_or(io::ErrorKind::AddrNotAvailable)?.0;
         let advertise = options.advertise.clone().or(name);
         let advertised = TcpOptions { advertise, ..options.clone() }.advertised(first)?;

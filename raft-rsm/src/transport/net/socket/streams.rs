@@ -92,8 +92,9 @@ impl Streams {
     /// Passes an accepted connection to the node, and returns at once. If no node runs on these
     /// streams, the connection is closed.
     ///
-    /// **The other side may read and change all data**, unless the node has TLS. If your application has
-    /// authenticated the other side, call [`Streams::accept_as`] instead.
+    /// The node's TLS authenticates the other side, so a node without TLS refuses the connection, unless it is
+    /// [insecure](crate::ServeOptions::insecure). If your application has authenticated the other side, call
+    /// [`Streams::accept_as`] instead.
     pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Send + 'static) {
         self.queue(guarded(stream, None));
     }

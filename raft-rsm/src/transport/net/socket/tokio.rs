@@ -75,6 +75,10 @@ impl ByteStream for TcpStream {
     fn peer_address(&self) -> Option<SocketAddr> {
         self.peer_addr().ok()
     }
+
+    fn addresses(&self) -> io::Result<(SocketAddr, SocketAddr)> {
+        Ok((self.local_addr()?, self.peer_addr()?))
+    }
 }
 
 fn try_read(stream: &TcpStream, buffer: &mut BytesMut, wanted: usize) -> io::Result<usize> {

@@ -14,6 +14,7 @@ use super::super::frame::FrameDecoder;
 use super::super::handshake::ANSWER_BYTES;
 use super::super::runs::RunId;
 use super::*;
+use crate::transport::net::security::Protection;
 use crate::transport::net::socket::Network;
 use crate::transport::{
     Connector, Inbox, Reply, Service, SnapshotChunk, TcpOptions, Transport, TransportCounters,
@@ -66,18 +67,24 @@ impl Backend {
     fn bind(&self, options: TcpOptions) -> AnyTransport {
         match self {
             Backend::Std(runtime) => AnyTransport::Std(
-                crate::transport::TcpTransport::bind(options, Arc::clone(runtime)).unwrap(),
+                crate::transport::TcpTransport::bind_insecure(options, Arc::clone(runtime))
+                    .unwrap(),
             ),
             Backend::Shared(event_loop) => {
                 let network = Network::on_loop(event_loop.clone());
                 let runtime = Arc::new(event_loop.clone());
-                let transport =
-                    crate::transport::TcpTransport::create(network, options, None, runtime);
+                let transport = crate::transport::TcpTransport::create(
+                    network,
+                    options,
+                    Protection::INSECURE,
+                    runtime,
+                );
                 AnyTransport::Std(transport.unwrap())
             }
             #[cfg(feature = "tokio")]
             Backend::Tokio(runtime) => AnyTransport::Tokio(
-                crate::transport::TokioTransport::bind(options, Arc::clone(runtime)).unwrap(),
+                crate::transport::TokioTransport::bind_insecure(options, Arc::clone(runtime))
+                    .unwrap(),
             ),
         }
     }

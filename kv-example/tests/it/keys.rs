@@ -1,0 +1,55 @@
+//! Tests of the command `key`, of nodes with a cluster key, and of the refusal to start without one.
+
+use std::process::Command;
+
+use test_support::Ran;
+
+use crate::process::{Cluster, PROGRAM, run};
+
+#[test]
+fn plain_port_on_a_network_is_refused_at_the_start() {
+    let cluster = Cluster::new(PROGRAM, 1, &[]);
+    for option in ["--listen", "--http"] {
+        let ran = Ran::of(&mut cluster.node_command(1, &["--init", option, "0.0.0.0:0"]));
+        ran.fails_last(2, &["`raftctl key cluster.key`", "`export RAFT_TLS=cluster.key`"]);
+        assert!(ran.stderr.find("RAFT_TLS") < ran.stderr.find("--insecure"), "{ran:?}");
+        assert!(!cluster.data(1).exists());
+    }
+}
+
+#[test]
+fn key_serves_nodes_witness_commands_and_curl() {
+    let mut cluster = Cluster::new(PROGRAM, 3, &["--http", "127.0.0.2:0"]);
+    let [key, reader, foreign] =
+        ["cluster.key", "reader.key", "foreign.key"].map(|it| cluster.path(it));
+    run(&["key", &key]).ok();
+    run(&["key", &key]).fails(2, &["keep this key"]);
+    run(&["key", &foreign]).ok();
+    let signed = run(&["key", &reader, "--role", "read", "--signed-by", &key, "--json"]).ok();
+    assert_eq!(signed.json()["role"], "read");
+    (1..=2).for_each(|id| cluster.restart_with(id, &["--init", "--tls", &key]));
+    cluster.restart_with(3, &["--init", "--witness", "--tls", &key]);
+
+    Ran::of(cluster.command(&["put", "k", "v"]).env("RAFT_TLS", &key)).ok();
+    assert_eq!(cluster.run(&["get", "k", "--tls", &reader]).ok().text(), "v\n");
+    cluster.run(&["put", "k", "w", "--tls", &reader]).fails(1, &["needs the role write"]);
+    cluster.run(&["backup", "--to", &cluster.path("backup"), "--tls", &key]).ok();
+
+    if Command::new("curl").arg("--version").output().is_err() {
+        return test_support::skip("curl is missing");
+    }
+    let address = cluster.http(1).to_owned();
+    let curl = |host: &str, options: &[&str]| {
+        let mut curl = Command::new("curl");
+        curl.args(["--disable", "--silent", "--show-error", "--noproxy", "*", "--cacert", &reader]);
+        curl.args(["--connect-to", &format!("::{address}")]).args(options);
+        Ran::of(curl.arg(format!("https://{host}/v1/kv/k")))
+    };
+    // The node's own address, a published port of a container, and the name of a load balancer.
+    for host in ["127.0.0.2", "127.0.0.1", "shop.test"] {
+        assert_eq!(curl(host, &["--cert", &key]).ok().text(), "v");
+    }
+    assert_eq!(curl("shop.test", &["--cert", &reader]).ok().text(), "v");
+    assert!(curl("shop.test", &[]).ok().text().contains("unauthenticated"));
+    assert_eq!(curl("shop.test", &["--cert", &foreign]).text(), "");
+}

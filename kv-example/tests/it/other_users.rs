@@ -1,0 +1,80 @@
+//! Tests of nodes without a key, and of other users of their machine. Only root can act as another user.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use tempfile::TempDir;
+use test_support::Ran;
+
+use crate::process::{Cluster, PROGRAM, start_cluster};
+
+const ALICE: u32 = 40_001;
+const BOB: u32 = 40_002;
+
+/// A folder that all users can write, with a copy of the program.
+struct Shared(TempDir);
+
+impl Shared {
+    fn new() -> Option<Shared> {
+        if Command::new("true").uid(ALICE).status().is_err() {
+            test_support::skip("only root can act as another user");
+            return None;
+        }
+        let shared = Shared(tempfile::tempdir().unwrap());
+        fs::set_permissions(&shared.0, Permissions::from_mode(0o777)).unwrap();
+        // If this process wrote the copy, a child of another test could inherit the open file, and keep it busy.
+        Ran::of(Command::new("install").arg(PROGRAM).arg(shared.program())).ok();
+        Some(shared)
+    }
+
+    fn program(&self) -> PathBuf {
+        self.0.path().join("kv-example")
+    }
+
+    fn command(&self, user: u32, cluster: &Cluster, args: &[&str]) -> Command {
+        let mut command = Command::new(self.program());
+        command.env_clear().uid(user).gid(user).current_dir(&self.0);
+        command.args(args).args(["--cluster", &cluster.members]);
+        command
+    }
+}
+
+#[test]
+fn other_user_is_refused_on_both_ports() {
+    let Some(shared) = Shared::new() else { return };
+    let mut cluster = start_cluster(1, &["--http", "127.0.0.1:0"]);
+    cluster.run(&["put", "k", "secret"]).ok();
+    let advice = ["the caller is user 40001", "raftctl key", "--insecure"];
+    Ran::of(&mut shared.command(ALICE, &cluster, &["get", "k"])).fails(2, &advice);
+    cluster.node(1).logs(&advice);
+
+    let (host, port) = cluster.http(1).split_once(':').unwrap();
+    let get = format!(
+        "exec 3<>/dev/tcp/{host}/{port}; printf 'GET /v1/kv/k HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3"
+    );
+    let response = Ran::of(Command::new("bash").uid(BOB).args(["-c", &get]).current_dir("/")).ok();
+    assert!(response.text().starts_with("HTTP/1.1 403"), "{response:?}");
+    assert!(response.text().contains("the caller is user 40002"), "{response:?}");
+    cluster.node(1).logs(&["HTTP access refused", "the caller is user 40002"]);
+}
+
+#[test]
+fn user_reaches_node_of_another_only_if_both_agree() {
+    let Some(shared) = Shared::new() else { return };
+    let mut cluster = Cluster::new(PROGRAM, 1, &[]);
+    let node = ["node", "--id", "1", "--data", "data"];
+    let mut first = shared.command(ALICE, &cluster, &node);
+    cluster.start(1, first.arg("--init"));
+    Ran::of(&mut shared.command(ALICE, &cluster, &["put", "k", "v"])).ok();
+    cluster.run(&["get", "k"]).ok();
+
+    cluster.terminate(1);
+    let mut second = shared.command(ALICE, &cluster, &node);
+    cluster.start(1, second.arg("--insecure"));
+    let mut get = shared.command(BOB, &cluster, &["get", "k"]);
+    Ran::of(&mut get).fails(2, &["the port belongs to user 40001"]);
+    assert_eq!(Ran::of(get.env("RAFT_INSECURE", "true")).ok().text(), "v\n");
+}
