@@ -1,4 +1,5 @@
-# Three nodes with TLS, for Kubernetes 1.30 or later. Pod raft-0 is node 1. See README.md.
+# Three nodes, for Kubernetes 1.30 or later. They need the secret raft-key: see README.md.
+# Pod raft-0 is node 1.
 
 # Gives each pod its name in DNS.
 apiVersion: v1
@@ -99,8 +100,6 @@ spec:
             - --http=0.0.0.0:8101 # With IPv6, use [::]:8101.
             - --http-advertise=$(POD).$(DOMAIN):8101
             - --log-format=json
-            # Without this line and RAFT_TLS, every program that reaches a pod has all rights.
-            - --tls=/etc/raft/node{id}
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -113,9 +112,9 @@ spec:
             # Set the id from `status` once the cluster exists. Then the nodes never found an empty cluster.
             - name: RAFT_CLUSTER_ID
               value: ""
-            # The certificate of the commands in `kubectl exec`.
+            # The key of the node, and of the commands in `kubectl exec`.
             - name: RAFT_TLS
-              value: /etc/raft/operator
+              value: /etc/raft/cluster.key
           ports:
             - {name: raft, containerPort: 7101}
             - {name: api, containerPort: 8101}
@@ -145,24 +144,13 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/raft}
             - {name: tmp, mountPath: /tmp}
-            - {name: operator, mountPath: /etc/raft/operator, readOnly: true}
-            - {name: node1, mountPath: /etc/raft/node1, readOnly: true}
-            - {name: node2, mountPath: /etc/raft/node2, readOnly: true}
-            - {name: node3, mountPath: /etc/raft/node3, readOnly: true}
-            - {name: node4, mountPath: /etc/raft/node4, readOnly: true}
-            - {name: node5, mountPath: /etc/raft/node5, readOnly: true}
+            # Do not use `subPath`, because Kubernetes would not update the file when the secret changes.
+            - {name: key, mountPath: /etc/raft, readOnly: true}
           securityContext: *restricted
           resources: *resources
-      # All pods have one template, so each pod mounts all secrets. A node reads a renewed secret
-      # without a restart, and does not start without its own secret.
       volumes:
         - {name: tmp, emptyDir: {}}
-        - {name: operator, secret: {secretName: raft-operator, optional: true, defaultMode: 0440}}
-        - {name: node1, secret: {secretName: raft-node1, optional: true, defaultMode: 0440}}
-        - {name: node2, secret: {secretName: raft-node2, optional: true, defaultMode: 0440}}
-        - {name: node3, secret: {secretName: raft-node3, optional: true, defaultMode: 0440}}
-        - {name: node4, secret: {secretName: raft-node4, optional: true, defaultMode: 0440}}
-        - {name: node5, secret: {secretName: raft-node5, optional: true, defaultMode: 0440}}
+        - {name: key, secret: {secretName: raft-key, defaultMode: 0440}}
   # The claims outlive their pods, also after the set has shrunk.
   volumeClaimTemplates:
     - metadata:

@@ -3,6 +3,7 @@
 import copy
 import http.client
 import json
+import os
 import re
 import shlex
 import shutil
@@ -16,8 +17,8 @@ from pathlib import Path
 
 import yaml
 
-from containers import WAIT_MAX, Container, Network, run, wait_until
-from kubernetes import NAMESPACE, StatefulSet
+from containers import RAFT, WAIT_MAX, Container, Network, run, wait_until
+from kubernetes import Secret, StatefulSet
 
 DEPLOY = Path("deploy")
 STARTED = time.monotonic()
@@ -32,7 +33,49 @@ def image_settings():
     return {
         "ENTRYPOINT": json.loads(re.search(r"^ENTRYPOINT (.*)", last_stage, re.M)[1]),
         "ENV": dict(re.findall(r"^ENV (\w+)=(.*)", last_stage, re.M)),
+        "CMD": json.loads(re.search(r"^CMD (.*)", last_stage, re.M)[1]),
+        # The directories that belong to the image's user.
+        "owned": " ".join(re.findall(r"install -d -o raft -g raft -m \d+ ([/\w ]+)", last_stage)).split(),
     }
+
+
+def from_readme(start):
+    """Returns the words of each command in the README that begins with `start`."""
+    found = re.findall(rf"(?:^|`)({re.escape(start)}[^`\n]*)", (DEPLOY / "README.md").read_text(), re.M)
+    assert found, f"the README has no command {start}"
+    return [shlex.split(command) for command in found]
+
+
+def new_key(network, name, *options):
+    path = network.folder("keys") / name
+    run(network.programs / "raftctl", "key", path, *options)
+    return path
+
+
+def assert_refuses_strangers(network, node):
+    """Asks `node` from another container of its network, without a key and with the key of another cluster."""
+    stranger = Container(network, "stranger", {"/home": (network.volume("stranger"), "rw")}, "/home")
+    stranger.exec("raftctl", "key", "foreign.key")
+    wait_until("the stranger knows the node's name", lambda: network.records.get(node.name) == node.ip)
+    stranger.environment = {"RAFT_CLUSTER": f"1={node.name}:7101"}
+
+    def assert_client_is_refused(option):
+        output = stranger.fail("app", "put", "stranger", "was here", option)
+        assert re.search("TLS|certificate", output), output
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(assert_client_is_refused, ["--insecure", "--tls=foreign.key"]))
+
+    curl = ["curl", "--silent", "--show-error", "--fail", "--insecure"]
+    # The program has refused the node's certificate. curl accepts it, so here the node must refuse.
+    output = stranger.fail(*curl, "--no-alpn", "--cert", "foreign.key", f"https://{node.ip}:7101")
+    assert "unknown ca" in output, output
+    # This shows that the requests below reach the node.
+    stranger.exec(*curl, f"http://{node.ip}:8101/healthz")
+    for path in ["/v1/members", "/v1/kv/stranger", "/metrics"]:
+        for scheme, *options in [["http"], ["https"], ["https", "--cert", "foreign.key"]]:
+            output = stranger.fail(*curl, *options, f"{scheme}://{node.ip}:8101{path}")
+            assert re.search("error: 40[013]|alert", output), output
 
 
 def voters(container):
@@ -55,12 +98,22 @@ def change_members(pod, *command):
 class Client:
     """An HTTPS client that reaches the ready pods under the name of their service."""
 
-    def __init__(self, service, statefulset, certificate):
+    def __init__(self, service, statefulset, key):
         self.name, self.statefulset, self.keys = service["metadata"]["name"], statefulset, []
         (self.port,) = service["spec"]["ports"]
+        self.use(key, trusted=[key])
+
+    def use(self, key, trusted):
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self.tls.load_verify_locations(certificate / "ca.crt")
-        self.tls.load_cert_chain(certificate / "tls.crt", certificate / "tls.key")
+        self.tls.load_cert_chain(key)
+        for each in trusted:
+            self.tls.load_verify_locations(each)
+
+    def is_admitted(self, pod):
+        try:
+            return self.ask(pod, "GET", "/v1/members")[0] == 200
+        except ssl.SSLError:
+            return False
 
     def ask(self, pod, method, path, body=None, headers=()):
         """Returns the status and the body. After an error that a client may repeat, the status is 503."""
@@ -104,6 +157,21 @@ def changed(spec, replicas, **variables):
     return spec
 
 
+def replace_key(client, secret, old, new):
+    """Changes the secret in three steps, and waits after each one until all pods have read it."""
+    for files, key, trusted, is_admitted in [
+        ([old, new], new, old, True),
+        ([new, old], new, new, True),
+        ([new], old, new, False),
+    ]:
+        secret.write(old.name, "".join(file.read_text() for file in files))
+        client.use(key, [trusted])
+        for pod in client.statefulset.pods:
+            wait_until(f"{pod.host_name} has read the secret", lambda: client.is_admitted(pod) == is_admitted)
+        client.use(new, [old, new])
+        client.write()
+
+
 def check_kubernetes(network):
     objects = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
     objects = {(each["kind"], each["metadata"]["name"]): each for each in objects}
@@ -114,12 +182,14 @@ def check_kubernetes(network):
         assert service["selector"].items() <= spec["template"]["metadata"]["labels"].items()
 
     five = ",".join(f"{id}=raft-{id - 1}.$(DOMAIN):7101" for id in range(1, 6))
-    certs, domain = network.folder("certs"), f"{spec['serviceName']}.{NAMESPACE}.svc.cluster.local"
-    for node in five.replace("$(DOMAIN)", domain).split(","):
-        run(network.programs / "raftctl", "certs", "--out", certs, "--host=raft", "--cluster", node)
-    secrets = {f"raft-{folder.name}": folder for folder in certs.iterdir()}
-    raft = StatefulSet(network, "raft", secrets, image_settings())
-    client, pods = Client(objects["Service", "raft"], raft, certs / "write"), raft.pods
+    ((*_, secret_name, _, key_name),) = from_readme("kubectl create secret generic")
+    (volume,) = [each["secret"] for each in spec["template"]["spec"]["volumes"] if "secret" in each]
+    key = new_key(network, key_name)
+    secret = Secret(network.folder("secret"), volume["defaultMode"])
+    secret.write(key_name, key.read_text())
+    raft = StatefulSet(network, "raft", {secret_name: secret}, image_settings())
+    writer = new_key(network, "write.key", "--role=write", "--signed-by", key)
+    client, pods = Client(objects["Service", "raft"], raft, writer), raft.pods
 
     step("Kubernetes: the first pod is alive, but not ready without the others")
     raft.apply({**spec, "replicas": 1})
@@ -165,61 +235,141 @@ def check_kubernetes(network):
     assert list(voters(pods[0])) == [1, 2, 3]
     client.assert_have_all_keys(pods)
 
+    step("Kubernetes: a changed secret replaces the key without a restart")
+    replace_key(client, secret, key, new_key(network, "next.key"))
+    assert list(voters(pods[0])) == [1, 2, 3]
+    client.assert_have_all_keys(pods)
 
-def check_compose(network):
-    step("Compose: three containers become healthy")
-    image, nodes = image_settings(), []
+    step("Kubernetes: a stranger gets nothing")
+    assert_refuses_strangers(network, pods[0])
 
-    def is_healthy(node, service):
+
+def compose_container(network, name, service):
+    image, mounts = image_settings(), {}
+    for volume, path, *mode in (each.split(":") for each in service["volumes"]):
+        mounts[path] = (network.folder(f"volumes/{volume}"), mode[0] if mode else "rw")
+        # Docker copies the directories of the image into a new volume, with their owners.
+        for owned in image["owned"]:
+            if Path(owned).is_relative_to(path):
+                network.volume(f"volumes/{volume}/{Path(owned).relative_to(path)}")
+    container = Container(network, name, mounts)
+    container.environment = {**image["ENV"], **service["environment"]}
+    return container
+
+
+def compose_up(network, services):
+    """Runs the service `key` to its end, and returns the nodes once they are healthy."""
+    creator = compose_container(network, "key", services["key"])
+    creator.exec(*(word.replace("$$", "$") for word in services["key"]["entrypoint"]))
+
+    def is_healthy(node):
         node.assert_runs()
-        kind, *command = service["healthcheck"]["test"]
+        kind, *command = services[node.name]["healthcheck"]["test"]
         assert kind == "CMD"
         return subprocess.run(node.inside(command), capture_output=True).returncode == 0
 
-    for name, service in yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].items():
-        assert service["hostname"] == name
-        volume, path = service["volumes"][0].split(":")
-        # Docker copies the directories of the image into a new volume.
-        node = Container(network, name, {path: (network.folder(f"compose/{volume}/data").parent, "rw")})
-        node.environment = {**image["ENV"], **service["environment"]}
-        node.start(image["ENTRYPOINT"] + service["command"])
-        assert nodes or not is_healthy(node, service), "the first container is healthy alone"
-        nodes.append((node, service))
-    for node, service in nodes:
-        wait_until(f"{node.name} is healthy", lambda: is_healthy(node, service))
-    nodes[0][0].exec("app", "put", "greeting", "hello")
-    assert nodes[1][0].exec("app", "get", "greeting").strip() == "hello"
-    for node, _ in nodes:
+    nodes = {}
+    for name, service in services.items():
+        if name != "key":
+            assert service["hostname"] == name
+            assert service["depends_on"] == {"key": {"condition": "service_completed_successfully"}}
+            nodes[name] = compose_container(network, name, service)
+            nodes[name].start(image_settings()["ENTRYPOINT"] + service["command"])
+            assert len(nodes) > 1 or not is_healthy(nodes[name]), "the first container is healthy alone"
+    for node in nodes.values():
+        wait_until(f"{node.name} is healthy", lambda: is_healthy(node))
+    return nodes
+
+
+def check_compose(network):
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+
+    step("Docker: the image does not start without a key, and names the remedy")
+    image = image_settings()
+    keyless = compose_container(network, "raft-0", services["raft-0"])
+    del keyless.environment["RAFT_TLS"]
+    output = keyless.fail(*image["ENTRYPOINT"], *image["CMD"])
+    assert " key " in output and "RAFT_TLS" in output, output
+
+    step("Compose: three containers become healthy")
+    nodes = compose_up(network, services)
+    nodes["raft-0"].exec("app", "put", "greeting", "hello")
+
+    step("Compose: the README's request works")
+    home = network.volume("home")
+    machine = Container(network, "machine", {"/home": (home, "rw")}, "/home")
+    machine.environment = {"HOME": "/home"}
+    ((*_, source, target),) = from_readme("docker compose -f deploy/compose.yaml cp")
+    name, path = source.split(":")
+    (home / target).write_text(nodes[name].exec("cat", path))
+    (request,) = from_readme("curl")
+
+    def assert_request_works():
+        # This stands in for the published port. curl still checks the certificate against the name in the URL.
+        _, outer, inner = services[name]["ports"][0].split(":")
+        (home / ".curlrc").write_text(f"connect-to = localhost:{outer}:{nodes[name].ip}:{inner}\n")
+        assert len(json.loads(machine.exec(*request))["members"]) == 3
+
+    assert_request_works()
+
+    step("Compose: a second `up` keeps the key and the data")
+    for node in nodes.values():
+        node.stop(WAIT_MAX)
+    nodes = compose_up(network, services)
+    assert_request_works()
+    assert nodes["raft-1"].exec("app", "get", "greeting").strip() == "hello"
+
+    step("Compose: a stranger gets nothing")
+    assert_refuses_strangers(network, nodes["raft-0"])
+    for node in nodes.values():
         node.stop(WAIT_MAX)
 
 
 def check_systemd(network):
-    step("systemd: three nodes report that they are ready, and that they stop")
+    step("systemd: three nodes report that they are ready")
     unit = dict(re.findall(r"^(\w+)=(.*)", (DEPLOY / "raft.service").read_text(), re.M))
-    etc, nodes = network.folder("etc"), []
-    shutil.copy(DEPLOY / "raft.toml", etc)
-    run(network.programs / "raftctl", "certs", "--config", etc / "raft.toml", "--out", etc / "tls")
+    assert unit["User"] == "raft"
+    home, etc, nodes = network.folder("home"), network.folder("etc"), []
+    shutil.copy(DEPLOY / "raft.toml", home)
+    installer = Container(network, "installer", {"/home": (home, "rw"), "/etc/raft": (etc, "rw")}, "/home")
+    for command in [from_readme("raftctl key")[0], *from_readme("install -D")]:
+        installer.exec(*command, user=0)
     for name in ["raft-0", "raft-1", "raft-2"]:
-        mounts = {f"/var/lib/{state}": (network.folder(f"{name}/{state}"), "rw") for state in unit["StateDirectory"].split()}
+        mounts = {f"/var/lib/{state}": (network.volume(f"{name}/{state}"), "rw") for state in unit["StateDirectory"].split()}
         node = Container(network, name, {**mounts, "/etc/raft": (etc, "ro"), "/run": (network.folder("run"), "ro")})
         manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         manager.bind(str(network.folder("run") / name))
+        (network.folder("run") / name).chmod(0o777)
         manager.settimeout(WAIT_MAX)
         node.environment = {"NOTIFY_SOCKET": f"/run/{name}"}
         node.start(shlex.split(unit["ExecStart"]))
         nodes.append((node, manager))
     for node, manager in nodes:
         assert manager.recv(100) == b"READY=1"
+
+    step("systemd: root can ask the cluster, but a stranger and another user get nothing")
+    first, _ = nodes[0]
+    (status,) = from_readme("raftctl status --config")
+    wait_until("root gets the status", lambda: subprocess.run(first.inside(status, 0), capture_output=True).returncode == 0)
+    assert_refuses_strangers(network, first)
+    if RAFT:
+        output = first.fail(*status, user=RAFT + 1)
+        assert "cluster.key" in output and "denied" in output, output
+
+    step("systemd: the nodes report that they stop")
     for node, manager in nodes:
         node.stop(int(unit["TimeoutStopSec"]))
         assert manager.recv(100) == b"STOPPING=1"
 
 
 def main(built, scratch):
+    # The containers' user must be able to read the files that this script writes.
+    os.umask(0o022)
     programs = scratch / "programs"
     programs.mkdir()
     for program in ["kv-example", "raftctl"]:
         shutil.copy(built / program, programs)
+        (programs / program).chmod(0o755)
     (programs / "app").symlink_to("kv-example")
 
     def run_check(number, check):

@@ -5,9 +5,13 @@ import shlex
 import subprocess
 import threading
 import time
+from pathlib import Path
 
 # Each wait ends as soon as its condition holds. Only a failure takes this long, in seconds.
 WAIT_MAX = 120
+
+# The id of the user and the group raft. A user namespace has only the id 0, so its containers run as root.
+RAFT = 10001 if int(Path("/proc/self/uid_map").read_text().split()[2]) > 10001 else 0
 
 
 def run(*command):
@@ -39,6 +43,10 @@ class Network:
         (self.scratch / name).mkdir(parents=True, exist_ok=True)
         return self.scratch / name
 
+    def volume(self, name, owner=RAFT):
+        os.chown(self.folder(name), owner, owner)
+        return self.folder(name)
+
     def publish(self, container):
         with self.lock:
             self.records[container.name] = container.ip
@@ -47,18 +55,23 @@ class Network:
 
 
 class Container:
-    """Has a new IP address. `name` is its name in DNS. `mounts` maps its paths to (folder, "ro" or "rw")."""
+    """Has a new IP address. `name` is its name in DNS. `mounts` maps its paths to (folder, "ro" or "rw").
 
-    def __init__(self, network, name, mounts):
+    Its commands run as the user raft, in the folder `directory`.
+    """
+
+    def __init__(self, network, name, mounts, directory="/"):
         number = len(network.containers) + 2
         self.network, self.name, self.ip = network, name, f"{network.subnet}.{number}"
         link = f"{network.bridge}-{number}"
         self.host_name, self.environment, self.process = name.split(".")[0], {}, None
+        self.directory = directory
         self.root = network.folder(f"root{number}")
         self.log = network.scratch / f"log{number}"
         self.log.touch()
         (self.root / "etc").mkdir()
         (self.root / "etc/nsswitch.conf").write_text("hosts: files\n")
+        (self.root / "etc/group").write_text(f"raft:x:{RAFT}:\n")
         with network.lock:
             self.write_hosts()
             network.containers.append(self)
@@ -91,18 +104,26 @@ class Container:
         (self.root / "etc/hosts.new").write_text("\n".join(lines) + "\n")
         (self.root / "etc/hosts.new").replace(self.root / "etc/hosts")
 
-    def inside(self, command):
+    def inside(self, command, user=RAFT):
         variables = [f"{name}={value}" for name, value in self.environment.items()]
         enter = ["nsenter", f"--target={self.pause.pid}", "--net", "--uts", "--mount"]
-        return [*enter, "unshare", f"--root={self.root}", "/usr/bin/env", "-i", "PATH=/usr/local/bin:/usr/bin:/bin", *variables, *command]
+        enter += ["unshare", f"--root={self.root}", f"--wd={self.directory}"]
+        enter += [f"--setuid={user}", f"--setgid={user}"] if user else []
+        return [*enter, "/usr/bin/env", "-i", "PATH=/usr/local/bin:/usr/bin:/bin", *variables, *command]
 
     def start(self, command):
         with self.log.open("a") as log:
             self.process = subprocess.Popen(self.inside(command), stdout=log, stderr=log)
         threading.Timer(self.network.dns_delay_seconds, self.network.publish, [self]).start()
 
-    def exec(self, *command):
-        return run(*self.inside(command))
+    def exec(self, *command, user=RAFT):
+        return run(*self.inside(command, user))
+
+    def fail(self, *command, user=RAFT):
+        """Returns the output of a command that must fail."""
+        done = subprocess.run(self.inside(command, user), capture_output=True, text=True, timeout=WAIT_MAX)
+        assert done.returncode != 0, f"{command} succeeds: {done.stdout}"
+        return done.stdout + done.stderr
 
     def assert_runs(self):
         assert self.process.poll() is None, f"{self.name} has exited with {self.process.returncode}"

@@ -1,13 +1,36 @@
 """Runs a StatefulSet as its controller and the kubelet would, but without their pauses."""
 
 import http.client
+import os
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 
-from containers import Container, wait_until
+from containers import RAFT, Container, wait_until
 
 NAMESPACE = "default"
+
+
+class Secret:
+    """A volume with the layout of the kubelet: each file is a link through `..data`, which a change replaces."""
+
+    def __init__(self, folder, mode):
+        self.folder, self.mode, self.changes = folder, mode, 0
+
+    def write(self, name, text):
+        self.changes += 1
+        data = self.folder / f"..{self.changes}"
+        data.mkdir()
+        (data / name).write_text(text)
+        (data / name).chmod(self.mode)
+        # The owner is root, and the group is the pod's `fsGroup`.
+        os.chown(data / name, 0, RAFT)
+        (self.folder / "..data_tmp").symlink_to(data.name)
+        (self.folder / "..data_tmp").replace(self.folder / "..data")
+        if self.changes == 1:
+            (self.folder / name).symlink_to(f"..data/{name}")
+        else:
+            shutil.rmtree(self.folder / f"..{self.changes - 1}")
 
 
 class Pod(Container):
@@ -19,10 +42,12 @@ class Pod(Container):
         volumes = {}
         for claim in spec["volumeClaimTemplates"]:
             claim = claim["metadata"]["name"]
-            volumes[claim] = network.folder(f"{claim}-{name}/lost+found").parent
+            volumes[claim] = network.volume(f"{claim}-{name}")
+            network.folder(f"{claim}-{name}/lost+found").chmod(0o700)
         for volume in self.template["volumes"]:
             secret = volume.get("secret", {}).get("secretName")
-            volumes[volume["name"]] = statefulset.secrets[secret] if secret else network.folder(f"empty/{name}")
+            volumes[volume["name"]] = statefulset.secrets[secret].folder if secret else network.volume(f"empty/{name}")
+        assert not any("subPath" in mount for mount in self.container["volumeMounts"]), "a file would stay old"
         mounts = {
             mount["mountPath"]: (volumes[mount["name"]], "ro" if mount.get("readOnly") else "rw")
             for mount in self.container["volumeMounts"]
@@ -70,7 +95,7 @@ class Pod(Container):
 
 
 class StatefulSet:
-    """`secrets` maps names to folders. `image` has the settings of the Dockerfile."""
+    """`secrets` maps names to objects of `Secret`. `image` has the settings of the Dockerfile."""
 
     def __init__(self, network, name, secrets, image):
         self.network, self.name, self.secrets, self.image = network, name, secrets, image
