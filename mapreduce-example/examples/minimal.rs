@@ -307,7 +307,10 @@ async fn count(args: CountArgs) -> Result<(), Failure> {
     let inputs = inputs.iter().map(|path| fs::canonicalize(path).map_err(at(path)));
     let inputs = inputs.collect::<Result<_, _>>().map_err(Failure::environment)?;
     // A rename works only within one file system. Dropping `scratch` removes the directory.
-    let scratch = tempfile::tempdir_in(output.parent().unwrap_or(&output));
+    let mut private = tempfile::Builder::new();
+    #[cfg(unix)]
+    private.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    let scratch = private.tempdir_in(output.parent().unwrap_or(&output));
     let scratch = scratch.map_err(at(&output)).map_err(Failure::environment)?;
     let plan = Arc::new(Plan { inputs, parts, scratch: scratch.path().into(), timeout_ms });
     let session = client.connect::<Coordinator>()?.session();

@@ -23,6 +23,7 @@
 //! | `data/catalogues.rs` | a cache of the positions of the partitions in the runs |
 //! | `data/merge.rs` | the merge of many sorted runs |
 //! | `data/layout.rs` | the names of all files that a job writes |
+//! | `data/privacy.rs` | the modes of local intermediate files |
 //! | `data/publish.rs` | the final names of the results |
 //! | `data/format.rs` | the format of keys in messages |
 //! | `data/wait.rs` | waiting for a store's future on the calling thread |
@@ -47,6 +48,7 @@ mod location;
 mod merge;
 mod object;
 mod patterns;
+mod privacy;
 mod publish;
 mod reader;
 mod run;

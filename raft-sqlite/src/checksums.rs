@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 
 use crate::bookmark::CommitId;
 use crate::damage::Damage;
+use crate::private_file;
 
 pub(crate) const CHECKSUMS: &str = "checksums";
 const TEMPORARY: &str = "checksums.tmp";
@@ -137,7 +138,9 @@ impl ChecksumFile {
         let sizes = [checksums.of_pages.len(), checksums.page_bytes].map(as_word);
         let record = record(commit, sizes.into_iter().chain(checksums.of_pages.iter().copied()));
         let temporary = self.path.with_file_name(TEMPORARY);
-        match fs::write(&temporary, &record).and_then(|()| fs::rename(&temporary, &self.path)) {
+        match private_file::write(&temporary, &record)
+            .and_then(|()| fs::rename(&temporary, &self.path))
+        {
             Ok(()) => self.bytes = Some(record.len()),
             Err(_) => drop(fs::remove_file(temporary)),
         }

@@ -31,7 +31,7 @@ use crate::image::Size;
 use crate::incoming::Incoming;
 use crate::pages::{Found, Pages};
 use crate::writer::Writer;
-use crate::{AddFunctions, SqlError};
+use crate::{AddFunctions, SqlError, private_file};
 
 const DATABASE: &str = "state.db";
 const WAL: &str = "state.db-wal";
@@ -78,6 +78,7 @@ impl Folder {
     pub(crate) fn open(&self) -> io::Result<(Writer, Pages)> {
         self.check_access()?;
         let had_wal = self.path.join(WAL).try_exists()?;
+        private_file::prepare(&self.path.join(DATABASE));
         let connection = self.connect().map_err(|error| self.diagnose(error))?;
         let writer = Writer::new(connection, self.add_functions).map_err(io::Error::other)?;
         let (writer, found) = self.prepare(writer).map_err(|error| self.diagnose(error))?;
@@ -167,6 +168,7 @@ impl Folder {
         if !self.path.join(CHECKSUMS).exists() {
             return error.into_io();
         }
+        private_file::prepare(&self.path.join(WAL));
         let wal = File::options().read(true).append(true).create(true).open(self.path.join(WAL));
         let differences =
             match wal.and_then(|wal| Pages::differences(&self.path.join(DATABASE), wal)) {
@@ -204,6 +206,7 @@ impl Folder {
         pages: Option<(Size, &mut dyn Read)>,
     ) -> io::Result<Connection> {
         self.remove(RESTORING)?;
+        private_file::prepare(&self.path.join(RESTORING));
         if let Some((size, image)) = pages {
             let mut file = wait_for_descriptors(|| File::create(self.path.join(RESTORING)))?;
             size.copy(image, |block| file.write_all(block))?;
@@ -252,7 +255,7 @@ impl Folder {
             "{problem} (to use it as it is, delete {} and {CHECKSUMS} beside it)",
             marker.display()
         );
-        match wait_for_descriptors(|| fs::write(&marker, &problem)) {
+        match wait_for_descriptors(|| private_file::write(&marker, &problem)) {
             Ok(()) => format!(
                 "{problem}; restart the node, which then rebuilds the database if its log or another node has the state"
             ),

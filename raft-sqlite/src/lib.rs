@@ -96,6 +96,7 @@ mod parameter;
 mod plain;
 mod plain_time;
 mod plain_version;
+mod private_file;
 mod raw;
 mod schema;
 mod script;

@@ -11,7 +11,7 @@ use rusqlite::Connection;
 use crate::guard::Clock;
 use crate::tokens::{self, Token, tokens};
 use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, functions, lock, mistakes, script};
+use crate::{SqlError, SqlMachine, functions, lock, mistakes, private_file, script};
 
 /// This file has one line for each migration: the checksum of its SQL at the time when it ran on this node.
 const RECORD: &str = "migrations";
@@ -205,7 +205,7 @@ pub(crate) fn find_edited<M: SqlMachine>(folder: &Path, version: u32) -> Vec<u32
     if record != before {
         // A failed write is ignored. Without the file, the node only misses a warning about an edited
         // migration.
-        let _ = fs::write(path, record);
+        let _ = private_file::write(&path, record);
     }
     edited
 }

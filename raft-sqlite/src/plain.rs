@@ -23,7 +23,9 @@ use crate::outline::Outline;
 use crate::plain_version::version_of;
 use crate::schema::check_tables;
 use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, Sqlite, keys, lock, migrations, plain_time, quoted, shrink};
+use crate::{
+    SqlError, SqlMachine, Sqlite, keys, lock, migrations, plain_time, private_file, quoted, shrink,
+};
 
 /// The timeout for an export's temporary node. It is a week, so that even a very large database can finish.
 const WAIT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -112,6 +114,7 @@ fn migrated<M: SqlMachine>(
 /// Writes the state in the directory `backup` to the absent `file`, as an SQLite database without the node's
 /// bookmark table. The directory may also be that of a stopped node. A program of `raft_service::run` does
 /// this for `backup --plain`. The file gets the view `_raft_log_time`, from which [`import`] continues the log time.
+/// On Unix, only its owner can read it.
 ///
 /// The call replays the log of the backup in a temporary node, which opens no port. The call needs free space
 /// for four copies of the database in the parent directory of `file`.
@@ -187,6 +190,7 @@ async fn apply_and_save<M: SqlMachine>(raft: &Raft<Sqlite<M>>) -> io::Result<()>
 /// Copies a database to a new file, and opens the copy.
 fn copy_of(file: &Path, to: &Path) -> Result<Connection, SqlError> {
     let open = |path: &Path, flags| Connection::open_with_flags(Path::new(".").join(path), flags);
+    private_file::prepare(to);
     let back_up = || {
         let source = open(file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
         let mut copy = open(to, OpenFlags::default())?;
@@ -244,7 +248,10 @@ fn copy_files(file: &Path, to: &Path) -> io::Result<()> {
     for (from, to) in sources.iter().zip(files(to)) {
         match File::open(from) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            source => _ = io::copy(&mut source?, &mut File::create(to)?)?,
+            source => {
+                private_file::prepare(to.as_ref());
+                io::copy(&mut source?, &mut File::create(to)?)?;
+            }
         }
     }
     match sources.each_ref().map(stamp) == before {

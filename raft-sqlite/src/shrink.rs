@@ -11,8 +11,8 @@ use std::path::Path;
 
 use rusqlite::{Connection, params, params_from_iter};
 
-use crate::SqlError;
 use crate::parameter::parameter_of;
+use crate::{SqlError, private_file};
 
 pub(crate) const PRAGMA: &str = "incremental_vacuum";
 
@@ -20,6 +20,7 @@ pub(crate) const PRAGMA: &str = "incremental_vacuum";
 pub(crate) fn write_copy(source: &Connection, to: &Path) -> Result<Connection, SqlError> {
     let to = Path::new(".").join(to);
     let name = to.to_str().ok_or_else(|| SqlError::new("SQLite needs a path in UTF-8"))?;
+    private_file::prepare(&to);
     source.execute("VACUUM INTO ?", [name])?;
     let copy = Connection::open(to)?;
     copy.execute_batch(

@@ -9,7 +9,7 @@ use crate::mistakes::{Cause, columns, in_writes_to, tables, with_triggers};
 use crate::schema::Schema;
 use crate::store::Store;
 use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, migrations};
+use crate::{SqlError, SqlMachine, migrations, private_file};
 
 /// This file exists during a trial, and has the checksum of the migrations. The system may kill a process whose
 /// trial needs too much memory. Without the file, the restarted nodes would die of it again and again.
@@ -46,7 +46,7 @@ pub(crate) fn run<M: SqlMachine>(
     let marker = store.folder().filter(|_| is_upgrade).map(|folder| folder.path.join(MARKER));
     let was_killed = marker.iter().any(|path| fs::read(path).is_ok_and(|it| it == checksum));
     // A trial must also work on a full disk, so the errors of the marker are ignored.
-    let _ = marker.as_ref().map(|path| fs::write(path, checksum));
+    let _ = marker.as_ref().map(|path| private_file::write(path, checksum));
     let result = match was_killed {
         true => Ok(Err(SqlError::new(KILLED))),
         false => store.with_writer(|writer| writer.try_out(migrate)),

@@ -11,6 +11,8 @@ mod flag;
 mod help;
 pub mod http;
 mod length;
+#[cfg(unix)]
+mod modes;
 mod namespaces;
 mod own_program;
 mod ports;
@@ -30,6 +32,8 @@ pub use self::dir::{TestDir, copy_dir};
 pub use self::flag::SetOnDrop;
 pub use self::help::{check_help_of_program, check_help_pages};
 pub use self::length::{is_long, quick_or_full, seeds, short_or_long};
+#[cfg(unix)]
+pub use self::modes::{open_to_all, readable_by_others};
 pub use self::namespaces::unshare_options;
 pub use self::own_program::act_as_main;
 pub use self::ports::{free_address, free_members, member_list};

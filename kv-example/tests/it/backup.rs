@@ -283,14 +283,15 @@ fn restore_ends_watches_and_takes_any_id() {
 
 #[cfg(unix)]
 #[test]
-fn only_files_with_private_keys_are_private() {
+fn keys_and_tokens_are_private_but_certificates_are_not() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let script = "umask 022; \"$0\" certs --cluster 1=localhost:1 --out . && \"$0\" certs --out . --revoke read \
                   && \"$0\" token --file tokens --role read";
     Ran::of(Command::new("sh").args(["-c", script, PROGRAM]).current_dir(&dir)).ok();
     let mode = |name| fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777;
-    assert_eq!(["authority.json", "node1/tls.key", "write/tls.key"].map(mode), [0o600; 3]);
-    let public = ["ca.crt", "node1/ca.crt", "node1/tls.crt", "node1/ca.crl", "tokens"];
-    assert_eq!(public.map(mode), [0o644; 5]);
+    let private = ["authority.json", "node1/tls.key", "write/tls.key", "tokens"];
+    assert_eq!(private.map(mode), [0o600; 4]);
+    let public = ["ca.crt", "node1/ca.crt", "node1/tls.crt", "node1/ca.crl"];
+    assert_eq!(public.map(mode), [0o644; 4]);
 }

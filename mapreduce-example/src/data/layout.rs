@@ -53,7 +53,8 @@ pub(crate) struct Layout {
 impl Layout {
     pub(crate) fn new(stores: &Stores, spec: &JobSpec) -> Result<Layout, DataError> {
         let output = stores.locate(&spec.output)?;
-        let intermediate = output.join(INTERMEDIATE).join(&format!("{:032x}", spec.token));
+        let intermediate =
+            output.join(INTERMEDIATE).private().join(&format!("{:032x}", spec.token));
         Ok(Layout { output, intermediate })
     }
 
@@ -162,7 +163,7 @@ impl Layout {
 
     /// The folder for the intermediate files of all jobs.
     pub(crate) fn all_intermediate(&self) -> Location {
-        self.output.join(INTERMEDIATE)
+        self.output.join(INTERMEDIATE).private()
     }
 
     /// The folder for the intermediate files of this job.
@@ -172,7 +173,14 @@ impl Layout {
 
     /// The file that an attempt writes last. If it exists, the output of the attempt is complete.
     pub(crate) fn attempt(&self, task: TaskId, attempt: Attempt) -> Location {
-        let Attempt(attempt) = attempt;
+        let file = self.private_file(task, attempt);
+        match task {
+            TaskId::Reduce(_) => file.becoming_result(),
+            TaskId::Map(_) | TaskId::Publish => file,
+        }
+    }
+
+    fn private_file(&self, task: TaskId, Attempt(attempt): Attempt) -> Location {
         self.intermediate().join(&match task {
             TaskId::Map(number) => format!("map-{number:05}-{attempt}"),
             TaskId::Reduce(number) => format!("reduce-{number:05}-{attempt}"),
@@ -185,7 +193,7 @@ impl Layout {
         let AttemptId { job: _, task, attempt } = id;
         // The standard library seeds this hasher at random, so the hash is a random number.
         let chance = RandomState::new().hash_one(());
-        Spills { base: self.attempt(task, attempt), chance, count: 0 }
+        Spills { base: self.private_file(task, attempt), chance, count: 0 }
     }
 
     /// The result file of a reduce task.
@@ -250,6 +258,40 @@ mod tests {
         let before = signs.0.load(Ordering::Relaxed);
         layout.claim().unwrap();
         assert_eq!(signs.0.load(Ordering::Relaxed) - before, 2);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn intermediate_files_are_private_but_results_are_not() {
+        use super::super::object::ObjectWriter;
+        use crate::task::JobId;
+
+        let dir = tempfile::tempdir().unwrap();
+        let output = dir.path().join("output");
+        let spec = JobSpec::of_nothing(output.to_str().unwrap(), 7);
+        let layout = Layout::new(&Stores::new(), &spec).unwrap();
+        layout.claim().unwrap();
+        let attempt = Attempt(1);
+        let task = TaskId::Reduce(0);
+        layout.attempt(TaskId::Map(0), attempt).put("pairs".into()).unwrap();
+        let spill = layout.spills(AttemptId { job: JobId(1), task, attempt }).next();
+        let mut in_parts = ObjectWriter::new(spill, 0);
+        in_parts.append(&vec![0; 20 << 20]).unwrap();
+        in_parts.finish().unwrap();
+        assert_eq!(test_support::readable_by_others(&output.join(INTERMEDIATE)), [""; 0]);
+
+        layout.attempt(task, attempt).put("result".into()).unwrap();
+        super::super::publish::publish(&layout, &[attempt], || Ok(())).unwrap();
+        std::fs::create_dir(dir.path().join("folder")).unwrap();
+        std::fs::write(dir.path().join("file"), "").unwrap();
+        let mode = |name: &str| dir.path().join(name).metadata().unwrap().permissions();
+        assert_eq!(mode("output"), mode("folder"));
+        assert_eq!(mode("output/part-00000"), mode("file"));
+        assert_eq!(mode("output/_SUCCESS"), mode("file"));
+
+        // A late attempt creates the folders again.
+        layout.attempt(TaskId::Map(1), attempt).put("pairs".into()).unwrap();
+        assert_eq!(test_support::readable_by_others(&output.join(INTERMEDIATE)), [""; 0]);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use object_store::{
 use url::{Position, Url};
 
 use super::object::{ObjectLimits, copy, is_same};
+use super::privacy::Privacy;
 use super::wait::wait_while;
 use crate::task::{Stop, TaskError};
 
@@ -126,7 +127,8 @@ impl Stores {
             })?;
             (store, limits.map_err(failed)?)
         };
-        Ok(Location { store, path, url, is_local, limits, watchdog: self.watchdog.clone() })
+        let watchdog = self.watchdog.clone();
+        Ok(Location { store, path, url, is_local, limits, watchdog, privacy: None })
     }
 
     fn other(&self, url: &Url, path: &Path) -> object_store::Result<Arc<dyn ObjectStore>> {
@@ -171,6 +173,8 @@ pub struct Location {
     is_local: bool,
     limits: ObjectLimits,
     watchdog: Option<Arc<dyn Stop>>,
+    /// `None` unless this place lies in a private local folder.
+    privacy: Option<Privacy>,
 }
 
 impl Location {
@@ -223,6 +227,29 @@ impl Location {
     #[cfg(test)]
     pub(super) fn with_limits(self, limits: ObjectLimits) -> Location {
         Location { limits, ..self }
+    }
+
+    /// Returns this folder as a private one. If it is local, only this user can read what is written below it.
+    pub(super) fn private(self) -> Location {
+        let privacy = self.local_path().map(|folder| Privacy { folder, becomes_result: false });
+        Location { privacy, ..self }
+    }
+
+    /// Returns this file as one that keeps the mode of the umask, even in a private folder.
+    pub(super) fn becoming_result(self) -> Location {
+        let privacy = self.privacy.map(|privacy| Privacy { becomes_result: true, ..privacy });
+        Location { privacy, ..self }
+    }
+
+    /// Runs `write`, which creates this file, and keeps the file private if its folder is.
+    pub(super) fn protecting<T>(&self, write: impl FnOnce() -> T) -> T {
+        let Some((privacy, path)) = self.privacy.as_ref().zip(self.local_path()) else {
+            return write();
+        };
+        privacy.before_write();
+        let written = write();
+        privacy.after_write(&path);
+        written
     }
 
     /// Returns the URL of this place.
@@ -354,7 +381,7 @@ impl Location {
 
     /// Writes an object, and replaces an existing one.
     pub(crate) fn put(&self, bytes: Bytes) -> Result<(), DataError> {
-        self.wait(self.store.put(&self.path, PutPayload::from_bytes(bytes)))
+        self.protecting(|| self.wait(self.store.put(&self.path, PutPayload::from_bytes(bytes))))
             .map(drop)
             .map_err(|error| self.failed(&error))
     }
@@ -367,7 +394,8 @@ impl Location {
     pub(crate) fn put_new(&self, bytes: Bytes) -> Result<bool, DataError> {
         let options = PutOptions::from(PutMode::Create);
         let content = bytes.clone();
-        match self.wait(self.store.put_opts(&self.path, PutPayload::from_bytes(bytes), options)) {
+        let put = self.store.put_opts(&self.path, PutPayload::from_bytes(bytes), options);
+        match self.protecting(|| self.wait(put)) {
             Ok(_) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
             Err(_) if self.is_local => self.put_without_link(content),
@@ -385,7 +413,7 @@ impl Location {
 
     pub(crate) fn put_in_parts(&self) -> Result<Box<dyn MultipartUpload>, DataError> {
         // The response contains the id of the upload, without which the upload cannot be aborted.
-        self.wait_with_grace(self.store.put_multipart(&self.path))
+        self.protecting(|| self.wait_with_grace(self.store.put_multipart(&self.path)))
             .map_err(|error| self.failed(&error))
     }
 

@@ -116,7 +116,7 @@ impl ObjectWriter {
         }
         if let Some(upload) = &mut self.upload {
             let is_stored = || self.location.head().is_ok_and(|found| found.size == self.written);
-            match self.location.wait(upload.complete()) {
+            match self.location.protecting(|| self.location.wait(upload.complete())) {
                 Ok(_) => {}
                 // If a response was lost and the request repeated, the store may no longer know the upload.
                 Err(object_store::Error::NotFound { .. }) if is_stored() => {}

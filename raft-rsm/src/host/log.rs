@@ -86,7 +86,7 @@ use crate::storage::data_dir::{
 use crate::storage::log_state::LogState;
 use crate::storage::room::SharedRoom;
 use crate::storage::wal::SyncMarker;
-use crate::storage::{Env, StorageError, file, file_check, reserve};
+use crate::storage::{Env, StorageError, file, file_check, old_files, reserve};
 use crate::sync::{Watch, Watcher, lock};
 use crate::{Quoted, with_causes};
 
@@ -183,6 +183,7 @@ impl SharedLog {
         // Pass the host's options instead of `env.options`, so that an error message shows the host's
         // directory rather than the log's subfolder.
         check_belongs(dir.owner.identity, host)?;
+        old_files::protect(&*env.fs, &host.dir, &[SHARED, GROUPS]);
         let identity = dir.owner.identity;
         let (segments, replay) = read_log(&env, identity, Mending::write)?;
         let writer = reserve::at_start(&env, || Writer::open(&env, &dir, &segments, &replay))?;

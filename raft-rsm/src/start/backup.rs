@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::StateMachine;
 use crate::replica::raft::database;
-use crate::storage::backup::{Source, Target, private_like};
-use crate::storage::fs::{FileSystem, ReadOnly};
+use crate::storage::backup::{Source, Target, refuse_nested};
+use crate::storage::fs::{FileSystem, ReadOnly, StdFileSystem};
 use crate::storage::{Inspection, StateFolder, StorageError};
 
 impl Inspection {
@@ -21,11 +21,12 @@ impl Inspection {
         dir: &Path,
         to: &Path,
     ) -> Result<Inspection, StorageError> {
+        refuse_nested(to)?;
         Inspection::back_up_between_with(
             machine,
             Arc::new(ReadOnly),
             dir,
-            private_like(dir, to)?,
+            Arc::new(StdFileSystem),
             to,
         )
     }

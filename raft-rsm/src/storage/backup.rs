@@ -13,13 +13,11 @@
 //!
 //! - `file_list.rs`: the list of files, which shows whether a backup is still complete and intact.
 //! - `label.rs`: records which of a host's groups a backup was taken from.
-//! - `modes.rs`: sets file permissions, so that a backup is as private as its source.
 //! - `restore.rs`: the directory into which a backup is restored.
 //! - `until.rs`: the part of a backup up to a chosen entry.
 
 pub(super) mod file_list;
 mod label;
-mod modes;
 pub(super) mod restore;
 mod until;
 
@@ -31,11 +29,10 @@ use bytes::Buf;
 use raft_core::{LogIndex, Restored, SnapshotMeta};
 
 use self::file_list::Listed;
-use self::modes::PrivateFileSystem;
 use super::data_dir::{
     self, DataDir, GROUP_LABEL, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER,
 };
-use super::fs::{File, FileSystem, Lock, ReadOnly};
+use super::fs::{File, FileSystem, Lock, ReadOnly, StdFileSystem};
 use super::inspection::{ATTEMPTS_MAX, NO_DATA, changes_too_fast};
 use super::service_name::{self, SERVICE};
 use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
@@ -54,8 +51,7 @@ impl Inspection {
     /// node when this call began. To see whether the copy is current, compare [`Inspection::last`] with the
     /// leader's commit index from before the call.
     ///
-    /// The copy lists its files with their lengths and checksums. On Unix, all users can read the copy if all
-    /// users can read `dir`. Otherwise only the copy's owner can read it.
+    /// The copy lists its files with their lengths and checksums. On Unix, only its owner can read it.
     ///
     /// The files of a [`crate::Database`] can be copied only while their node is stopped, and only
     /// [`Inspection::back_up_with`] detects damage in them. To back up a running node that has a database,
@@ -70,7 +66,8 @@ impl Inspection {
     /// no state to restore, or if `to` lies inside a data directory or cannot be written. A second
     /// call replaces an unfinished copy.
     pub fn back_up(dir: &Path, to: &Path) -> Result<Inspection, StorageError> {
-        Inspection::back_up_between(Arc::new(ReadOnly), dir, private_like(dir, to)?, to)
+        refuse_nested(to)?;
+        Inspection::back_up_between(Arc::new(ReadOnly), dir, Arc::new(StdFileSystem), to)
     }
 
     /// Like [`Inspection::back_up`], from `dir` in the file system `source` to `to` in the file system
@@ -230,9 +227,10 @@ pub(crate) type Verify<'f> =
     dyn FnMut(&StateFolder) -> Result<Option<SnapshotMeta>, StorageError> + 'f;
 
 impl Target {
-    /// Prepares a backup that only its owner can read.
-    pub(crate) fn private(dir: &Path) -> Result<Target, StorageError> {
-        Target::new(Arc::new(PrivateFileSystem::for_owner(&resolve_outside(dir)?)), dir)
+    /// Prepares a backup in the file system of the operating system.
+    pub(crate) fn local(dir: &Path) -> Result<Target, StorageError> {
+        refuse_nested(dir)?;
+        Target::new(Arc::new(StdFileSystem), dir)
     }
 
     pub(crate) fn new(fs: Arc<dyn FileSystem>, dir: &Path) -> Result<Target, StorageError> {
@@ -350,12 +348,6 @@ impl Target {
     }
 }
 
-/// Returns a file system that keeps a copy in `to` as private as the directory `source`.
-pub(crate) fn private_like(source: &Path, to: &Path) -> Result<Arc<dyn FileSystem>, StorageError> {
-    let fs = PrivateFileSystem::like(source, &resolve_outside(to)?);
-    Ok(Arc::new(fs.map_err(StorageError::io("open", source))?))
-}
-
 /// Returns `path` relative to `dir`, with `/` as the separator.
 fn name_within(dir: &Path, path: &Path) -> String {
     let parts = path.strip_prefix(dir).unwrap_or(path).iter();
@@ -382,8 +374,8 @@ fn is_data_file(name: &str) -> bool {
     if folder == STATE { file.split('/').all(is_plain) } else { is_plain(file) }
 }
 
-/// Like [`resolve`], but fails if `to` lies inside a data directory.
-fn resolve_outside(to: &Path) -> Result<PathBuf, StorageError> {
+/// Fails if `to` lies inside a data directory.
+pub(crate) fn refuse_nested(to: &Path) -> Result<(), StorageError> {
     let resolved = resolve(to).map_err(StorageError::io("find", to))?;
     let is_data_dir = |dir: &&Path| {
         let owners = [IDENTITY, super::own::OWNER];
@@ -397,7 +389,7 @@ fn resolve_outside(to: &Path) -> Result<PathBuf, StorageError> {
         );
         return Err(StorageError::refused(to, problem));
     }
-    Ok(resolved)
+    Ok(())
 }
 
 /// Makes `path` absolute, and resolves symbolic links. Its last components need not exist.

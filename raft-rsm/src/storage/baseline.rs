@@ -24,7 +24,7 @@ use crate::with_causes;
 
 /// The check of a data directory ignores hidden files.
 pub(crate) const BASELINE: &str = ".baseline";
-const TEMPORARY: &str = ".baseline.new";
+pub(super) const TEMPORARY: &str = ".baseline.new";
 
 /// The last byte is the version of the format.
 const MAGIC: &[u8] = b"RAFTBAS\x01";

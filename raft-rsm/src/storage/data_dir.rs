@@ -29,6 +29,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 use super::advice::{JOIN_AGAIN, is_unsupported, name_file_system};
 use super::append::{self, AppendError};
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
+use super::old_files::{OF_FILE_STORAGE, protect_node};
 use super::service_name::SERVICE;
 use super::{Env, FileStorageOptions, StorageError, incomplete, own};
 use crate::codec::refusal::HAS_SHARED_LOG;
@@ -51,7 +52,7 @@ const OF_OWN_STORAGE: &str = "the node keeps its log in a storage of its own; st
                               majority; then inspect or restore that backup";
 const NO_IDENTITY: &str =
     "this is not a data directory, there is no file 'identity' in it; check the path";
-const IDENTITY_TEMPORARY: &str = "identity.tmp";
+pub(super) const IDENTITY_TEMPORARY: &str = "identity.tmp";
 pub(crate) const LOCK: &str = "lock";
 const FORMER: &str = "before";
 const UNFINISHED: &str = "recovery unfinished";
@@ -146,6 +147,8 @@ impl DataDir {
         fill: impl FnOnce(&Path) -> Result<(), StorageError>,
     ) -> Result<DataDir, StorageError> {
         let lock = lock_new(fs, path, refuse_foreign)?;
+        // An interrupted first start may have left files that this one keeps.
+        protect_node(fs, path, &OF_FILE_STORAGE);
         DataDir::write_files(fs, path, &owner, fill)?;
         Ok(DataDir { path: path.to_owned(), owner, is_incomplete: false, _lock: lock })
     }
@@ -189,6 +192,7 @@ impl DataDir {
                 a new cluster, or run the recovery once more";
             return Err(StorageError::refused(path, problem));
         }
+        protect_node(&*env.fs, path, &OF_FILE_STORAGE);
         Ok(dir)
     }
 

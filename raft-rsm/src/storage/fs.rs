@@ -6,6 +6,7 @@
 //! or corrupt written data on purpose.
 
 mod early_sync;
+pub(super) mod modes;
 pub(crate) mod unlinked;
 
 use std::ops::Range;
@@ -103,6 +104,18 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     fn remove_all(&self, _dir: &Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Takes all rights on a file or directory from its Unix group and from other users, and returns whether
+    /// they had any. A symbolic link, its target and the contents of a directory stay unchanged. A starting node
+    /// calls this for its own files. Default: changes nothing, and returns `false`.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::NotFound`], and any other error of the operating system, for example if the file belongs
+    /// to another user.
+    fn make_private(&self, path: &Path) -> io::Result<bool> {
+        let _ = path;
+        Ok(false)
     }
 
     /// Returns the free space for files in a directory, in bytes, or `None` if it is not known.
@@ -255,13 +268,15 @@ fn wait_for_descriptor<T>(path: &Path, open: impl Fn() -> io::Result<T>) -> io::
     }
 }
 
-fn open_for_writing(path: &Path, options: &mut fs::OpenOptions) -> io::Result<fs::File> {
+fn create_for_writing(path: &Path, options: &mut fs::OpenOptions) -> io::Result<fs::File> {
     options.read(true).write(true);
-    wait_for_descriptor(path, || options.open(path))
+    wait_for_descriptor(path, || modes::create_file(path, options))
 }
 
 /// The file system of the operating system. If the process has too many open files, an operation
 /// waits up to a minute for a free descriptor.
+///
+/// On Unix, new files have the mode 600 and new directories the mode 700, whatever the umask.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct StdFileSystem;
 
@@ -271,12 +286,13 @@ impl FileSystem for StdFileSystem {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let file = open_for_writing(path, fs::OpenOptions::new().create_new(true))?;
+        let file = create_for_writing(path, fs::OpenOptions::new().create_new(true))?;
         Ok(StdFile::shared(file))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let file = open_for_writing(path, &mut fs::OpenOptions::new())?;
+        let file =
+            wait_for_descriptor(path, || fs::File::options().read(true).write(true).open(path))?;
         Ok(StdFile::shared(unlinked::protect(file, path)?))
     }
 
@@ -312,7 +328,11 @@ impl FileSystem for StdFileSystem {
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::create_dir(dir)
+        modes::create_dir(dir)
+    }
+
+    fn make_private(&self, path: &Path) -> io::Result<bool> {
+        modes::make_private(path)
     }
 
     #[cfg(not(windows))]
@@ -351,7 +371,7 @@ impl FileSystem for StdFileSystem {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        try_lock(open_for_writing(path, fs::OpenOptions::new().create(true).truncate(false))?)
+        try_lock(create_for_writing(path, fs::OpenOptions::new().create(true).truncate(false))?)
     }
 }
 

@@ -29,10 +29,13 @@ pub(super) fn refusal(dir: &Path) -> StorageError {
     StorageError::refused(dir, problem)
 }
 
-/// Creates and locks the target directory of a copy, and marks it as incomplete. The directory must be
-/// unused, or already marked.
+/// Creates and locks the target directory of a copy, makes it private, and marks it as incomplete. The directory
+/// must be unused, or already marked.
 pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, StorageError> {
     let lock = data_dir::lock_new(fs, dir, refuse_other_data)?;
+    // The dot leads through a symbolic link. If the directory belongs to another user, this fails, and the
+    // modes of the new files still protect the data.
+    let _ = fs.make_private(&dir.join("."));
     let marker = dir.join(INCOMPLETE);
     match fs.create(&marker) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),

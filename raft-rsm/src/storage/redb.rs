@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use self::file::{Backend, Written};
 use self::snapshots::{Image, Retained};
-use super::fs::{FileSystem, StdFileSystem};
+use super::fs::{FileSystem, StdFileSystem, modes};
 use super::log_state::{LogState, StoredState};
 use super::{SnapshotReader, SnapshotWriter, Storage, StorageError};
 use crate::codec::entry_codec::{decode_entry, encode_entry};
@@ -99,7 +99,9 @@ impl RedbStorage {
         runtime: Arc<dyn Runtime>,
     ) -> Result<RedbStorage, StorageError> {
         let log = StoredState::of(&LogState::first_start(configuration));
-        let file = |path: &Path| fs::File::create_new(path);
+        let file = |path: &Path| {
+            modes::create_file(path, fs::File::options().read(true).write(true).create_new(true))
+        };
         RedbStorage::start(path, identity.node, runtime, file, move |database, path| {
             let transaction = begin(database)?;
             transaction.open_table(ENTRIES)?;
@@ -153,6 +155,8 @@ impl RedbStorage {
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, problem).into());
             }
+            // A healthy node must also start with a file of another owner.
+            let _ = StdFileSystem.make_private(&file);
             let next_image = snapshots::remove_unfinished(&database, snapshot.as_ref())?.into();
             let shared = Shared {
                 database,

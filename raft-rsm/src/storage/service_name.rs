@@ -19,7 +19,7 @@ use crate::Quoted;
 
 /// The file is not hidden, so that `rm -r DIR/*` removes it, and a backup can list it.
 pub(crate) const SERVICE: &str = "service";
-const TEMPORARY: &str = ".service.new";
+pub(super) const TEMPORARY: &str = ".service.new";
 
 /// A longer file counts as damaged.
 const FILE_BYTES_MAX: u64 = 64 * 1024;

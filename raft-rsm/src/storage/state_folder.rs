@@ -13,7 +13,7 @@ use crate::error::is_full;
 
 /// The name of an empty marker file next to the `state` folder. The marker records that the folder has held a
 /// database.
-const USED: &str = ".database";
+pub(super) const USED: &str = ".database";
 
 /// The name of an empty marker file in the `state` folder, while a database is being deleted.
 const DELETING: &str = ".deleting";

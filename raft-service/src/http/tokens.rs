@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use raft_rsm::Principal;
+use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 
@@ -51,7 +52,12 @@ impl Tokens {
 /// `prefix` and an underscore.
 pub(crate) fn add(path: &Path, owner: &Principal, prefix: &str) -> Result<String, String> {
     let failed = |error: io::Error| format!("cannot write {}: {error}", path.display());
-    let mut file = File::options().create(true).append(true).open(path).map_err(failed)?;
+    // A new file is private. An existing one keeps its mode, through which a node of another user may read it.
+    match StdFileSystem.create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        created => drop(created.map_err(failed)?),
+    }
+    let mut file = File::options().append(true).open(path).map_err(failed)?;
     read_valid(path)?;
     let random = generate::<[u8; 32]>(&SystemRandom::new())
         .map_err(|_| "the system provides no random numbers")?;
@@ -163,4 +169,17 @@ fn edited_file_keeps_its_tokens() {
     std::fs::write(&file, format!("\nwrite alice {token}")).unwrap();
     let error = Tokens::open(file.path().to_owned()).unwrap_err();
     assert!(error.contains("line 2") && !error.contains(&token), "{error}");
+}
+
+#[cfg(unix)]
+#[test]
+fn new_file_is_private_and_an_old_one_keeps_its_mode() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("tokens");
+    let owner = Principal::new("bob", raft_rsm::Access::Read);
+    add(&path, &owner, "t").unwrap();
+    assert!(test_support::readable_by_others(&path).is_empty());
+    test_support::open_to_all(&path);
+    add(&path, &owner, "t").unwrap();
+    assert!(!test_support::readable_by_others(&path).is_empty());
 }

@@ -75,7 +75,7 @@ impl BackupSet {
         }
         let set = BackupSet::at(dir);
         set.refuse_other_files()?;
-        let lock = create_private(dir).and_then(|()| StdFileSystem.lock(&dir.join(LOCK)));
+        let lock = create_durably(dir).and_then(|()| StdFileSystem.lock(&dir.join(LOCK)));
         let Some(lock) = lock.map_err(|error| set.failed(&error))? else {
             return Err(Failure::environment(format!(
                 "another program is writing to {}; choose a new directory",
@@ -84,6 +84,9 @@ impl BackupSet {
         };
         // Another backup may have ended between the first check and the lock.
         set.refuse_other_files()?;
+        // The dot leads through a symbolic link. If the directory belongs to another user, this fails, and the
+        // folders of the groups still protect the data.
+        let _ = StdFileSystem.make_private(&dir.join("."));
         Ok(BackupSet { _lock: Some(lock), ..set })
     }
 
@@ -174,15 +177,20 @@ impl BackupSet {
     }
 }
 
-/// Creates `dir` and its missing parents, which only their owner can read.
-fn create_private(dir: &Path) -> io::Result<()> {
+/// Creates `dir` and its missing parents, which only their owner can read. Returns the new directories.
+pub(super) fn create_private(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let dir = std::path::absolute(dir)?;
-    let missing = dir.ancestors().take_while(|it| !it.exists()).count();
-    let mut builder = std::fs::DirBuilder::new();
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.recursive(true).create(&dir)?;
-    for parent in dir.ancestors().skip(1).take(missing) {
+    let missing = Vec::from_iter(dir.ancestors().take_while(|it| !it.is_dir()).map(Path::to_owned));
+    for new in missing.iter().rev() {
+        // Another process may create the directory at the same time.
+        StdFileSystem.create_dir(new).or_else(|error| new.is_dir().then_some(()).ok_or(error))?;
+    }
+    Ok(missing)
+}
+
+/// Like [`create_private`], but also makes the new directories durable.
+fn create_durably(dir: &Path) -> io::Result<()> {
+    for parent in create_private(dir)?.iter().filter_map(|new| new.parent()) {
         // This fails if the user may write to the parent but not read it, which must not prevent a backup.
         let _ = StdFileSystem.sync_dir(parent);
     }

@@ -11,11 +11,12 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use object_store::path::{Path as Key, PathPart};
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
 use raft_rsm::host::GroupId;
+use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
 use tokio::fs;
 use tokio::io::AsyncWriteExt;
 
 use super::backup::NO_GROUPS;
-use super::backup_set::{INDEX, LOCK};
+use super::backup_set::{INDEX, LOCK, create_private};
 use super::upload::{Item, Outcome, Upload, refuse_used};
 use crate::failure::Failure;
 use crate::node::signals::Signals;
@@ -81,16 +82,36 @@ impl Bucket {
             name = signal.clone() => return Err(format!("{name} stopped the upload").into()),
         }
         if let Some(local) = &self.local {
-            // In a local folder, `object_store` creates files that all users can read. To protect them,
-            // give the target folder the private permissions of `dir`.
-            fs::create_dir_all(local).await?;
-            fs::set_permissions(local, fs::metadata(dir).await?.permissions()).await?;
+            // `object_store` creates files with the modes of the umask, so only this folder protects them
+            // during the upload. The dot leads through a symbolic link.
+            create_private(local)?;
+            StdFileSystem.make_private(&local.join("."))?;
         }
         let mut items = self.items(dir)?;
         items.sort_by_key(|item| item.path == dir.join(IDENTITY));
         let progress = Progress::start("uploading", items.iter().map(|item| item.bytes).sum());
         let progress = &|bytes| progress.add(bytes);
-        Upload { store: &*self.store, prefix: &self.prefix, signal, progress }.run(&items).await
+        Upload { store: &*self.store, prefix: &self.prefix, signal, progress }.run(&items).await?;
+        self.protect_local_files().await;
+        Ok(())
+    }
+
+    /// Gives the uploaded files the modes of any other local backup, so that they stay private when they are
+    /// moved. Errors are ignored, because the backup is complete, and its folder is private.
+    async fn protect_local_files(&self) {
+        let Some(local) = &self.local else { return };
+        let mut objects = self.store.list(Some(&self.prefix));
+        while let Ok(Some(object)) = objects.try_next().await {
+            for name in Path::new(self.name_of(&object).as_ref()).ancestors() {
+                let _ = StdFileSystem.make_private(&local.join(name));
+            }
+        }
+    }
+
+    /// Returns the key of `object` within the backup. A key has no part such as `..`, so it cannot lead out of a
+    /// local directory.
+    fn name_of(&self, object: &ObjectMeta) -> Key {
+        Key::from_iter(object.location.prefix_match(&self.prefix).into_iter().flatten())
     }
 
     /// Returns the files of the backup `dir`.
@@ -138,9 +159,7 @@ impl Bucket {
         let mut files = Vec::new();
         let mut objects = self.store.list(Some(&self.prefix));
         while let Some(object) = objects.try_next().await? {
-            // A key has no part such as `..`, so the path stays within `dir`.
-            let name =
-                Key::from_iter(object.location.prefix_match(&self.prefix).into_iter().flatten());
+            let name = self.name_of(&object);
             let parts = Vec::from_iter(name.as_ref().split('/'));
             let (group, path) = parts.split_at(usize::from(is_set && parts.len() > 1));
             let is_needed = match path {
@@ -151,11 +170,11 @@ impl Bucket {
             };
             if is_needed && group.iter().all(|id| id.parse().is_ok_and(is_wanted)) {
                 let file = dir.join(name.as_ref());
-                fs::create_dir_all(file.parent().unwrap_or(dir)).await?;
+                create_private(file.parent().unwrap_or(dir))?;
                 if path == [IDENTITY] {
                     // A bucket has no empty folders.
-                    fs::create_dir_all(file.with_file_name(LOG)).await?;
-                    fs::create_dir_all(file.with_file_name(SNAPSHOTS)).await?;
+                    create_private(&file.with_file_name(LOG))?;
+                    create_private(&file.with_file_name(SNAPSHOTS))?;
                 }
                 files.push((file, object));
             }
@@ -176,6 +195,8 @@ impl Bucket {
         path: &Path,
         progress: &Progress,
     ) -> Outcome<()> {
+        // This gives the file its private mode.
+        StdFileSystem.create(path)?;
         let mut file = fs::File::create(path).await?;
         for start in (0..object.size).step_by(RANGE_BYTES) {
             let end = object.size.min(start.saturating_add(RANGE_BYTES as u64));
@@ -232,7 +253,7 @@ fn failed(url: &str) -> impl FnOnce(Box<dyn Error + Send + Sync>) -> Failure {
 
 #[cfg(test)]
 #[tokio::test]
-async fn database_keeps_its_subfolders_and_empty_files() {
+async fn copies_are_private_and_keep_subfolders_and_empty_files() {
     let temporary = tempfile::tempdir().unwrap();
     let [from, store, to] = ["from", "store", "to"].map(|name| temporary.path().join(name));
     let files = [
@@ -246,12 +267,16 @@ async fn database_keeps_its_subfolders_and_empty_files() {
         std::fs::create_dir_all(from.join(name).parent().unwrap()).unwrap();
         std::fs::write(from.join(name), text).unwrap();
     }
-    let url = url::Url::from_file_path(store).unwrap();
+    let url = url::Url::from_file_path(&store).unwrap();
     let bucket = Bucket::open(url.as_str()).unwrap();
     bucket.upload_files(&from).await.unwrap();
     bucket.download_files(&to, None).await.unwrap();
     for (name, text) in files {
         assert_eq!(std::fs::read_to_string(to.join(name)).unwrap(), text);
+    }
+    #[cfg(unix)]
+    for copy in [store, to] {
+        assert_eq!(test_support::readable_by_others(&copy), [""; 0]);
     }
 }
 

@@ -62,6 +62,23 @@ fn imported_file_reaches_a_new_node_and_is_exported() {
     }
 }
 
+#[cfg(unix)]
+#[test]
+fn database_and_exported_file_are_private() {
+    let mut site = stopped_site(1);
+    site.begin(1, Begin::Anew);
+    site.add(1..=1);
+    site.wait_for_file(1, "SELECT count(*) FROM notes", "1");
+    let state = site.path(1).join("state");
+    assert!(state.join("state.db-wal").exists());
+    assert_eq!(test_support::readable_by_others(&state), [""; 0]);
+    site.stop_all();
+    export::<Texts>(&site.path(1), &site.path("plain.db")).unwrap();
+    for path in [state, site.path("plain.db")] {
+        assert_eq!(test_support::readable_by_others(&path), [""; 0]);
+    }
+}
+
 #[test]
 fn import_names_what_is_wrong_with_a_file() {
     let time = "CREATE VIEW _raft_log_time AS SELECT -1";

@@ -200,31 +200,22 @@ fn backup_refuses_node_without_data() {
 
 #[cfg(unix)]
 #[test]
-fn backup_is_no_more_open_than_its_source() {
-    use std::os::unix::fs::PermissionsExt;
+fn backup_and_restore_of_an_open_source_are_private() {
+    use test_support::{open_to_all, readable_by_others};
+
     let folder = Folder::new();
-    let set =
-        |name: &str, mode| fs::set_permissions(folder.at(name), fs::Permissions::from_mode(mode));
-    let mode = |name: &str| fs::metadata(folder.at(name)).unwrap().permissions().mode() & 0o777;
-    fs::create_dir(folder.at("above")).unwrap();
-    fs::rename(folder.at("data"), folder.at("above/data")).unwrap();
-    let log = "log/00000000000000000001.log";
-    let closed = ["above", "above/data", "above/data/log", &format!("above/data/{log}")];
-    for (number, name) in closed.into_iter().enumerate() {
-        let before = mode(name);
-        let to = format!("private{number}");
-        set(name, before & 0o750).unwrap();
-        if number == 1 {
-            fs::create_dir(folder.at(&to)).unwrap();
-        }
-        folder.copy("above/data", &to).unwrap();
-        for part in ["", "log", "snapshots", log, "identity", "synced", "files", "lock"] {
-            assert_eq!(mode(&format!("{to}/{part}")) & 0o077, 0, "{name}: {part}");
-        }
-        set(name, before).unwrap();
+    fs::create_dir(folder.at("existing")).unwrap();
+    open_to_all(&folder.at(""));
+    let source = readable_by_others(&folder.at("data"));
+    folder.copy("data", "new").unwrap();
+    folder.copy("data", "existing").unwrap();
+    let restore = raft_rsm::storage::Restore::begin(&folder.at("restored")).unwrap();
+    restore.copy(&folder.at("backup")).unwrap();
+    recover(&folder.at("restored"), 1, TODAY).unwrap();
+    for name in ["new", "existing", "restored"] {
+        assert_eq!(readable_by_others(&folder.at(name)), [""; 0], "{name}");
     }
-    folder.copy("above/data", "public").unwrap();
-    assert_eq!(mode("public") & 0o555, mode("above/data") & 0o555);
+    assert_eq!(readable_by_others(&folder.at("data")), source);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::codec::refusal::OF_HOST;
 use crate::identity::{GroupId, GroupLabel};
 use crate::runtime::ThreadRuntime;
 use crate::storage::SharedStorage;
-use crate::storage::backup::{Target, private_like};
+use crate::storage::backup::Target;
 use crate::storage::data_dir::{IDENTITY, LOCK, read_identity};
 use crate::storage::export::{Original, export};
 use crate::storage::fs::{FileSystem, Lock, ReadOnly};
@@ -70,7 +70,7 @@ impl StoppedLog {
             let problem = "it lies inside the directory of the host; choose a place outside";
             return Err(StorageError::refused(to, problem));
         }
-        let target = Target::new(private_like(&self.log.env.options.dir, to)?, to)?;
+        let target = Target::local(to)?;
         let fs: Arc<dyn FileSystem> = Arc::new(crate::storage::fs::StdFileSystem);
         let env = Env { fs, ..self.log.env.clone() };
         let copy = |original: &dyn Original| {

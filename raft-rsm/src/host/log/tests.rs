@@ -489,3 +489,26 @@ fn removed_file_stops_the_log() {
         assert!(host.log.problem().unwrap().contains("removed or renamed"), "{path:?}");
     }
 }
+
+#[cfg(unix)]
+#[test]
+fn files_are_private_when_new_and_after_a_start() {
+    use test_support::{open_to_all, readable_by_others};
+
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    let options = crate::storage::FileStorageOptions::new(dir, crate::ClusterId(7), NodeId(1));
+    let runtime = Arc::new(crate::runtime::ThreadRuntime::new());
+    let env = Env::new(options, Arc::new(fs::StdFileSystem), runtime);
+    open_to_all(dir);
+    drop(SharedLog::open(&env).unwrap());
+    assert_eq!(readable_by_others(dir), [""]);
+
+    std::fs::create_dir_all(dir.join("groups/7/state")).unwrap();
+    for name in ["groups/7/state/table", "notes"] {
+        std::fs::write(dir.join(name), "data").unwrap();
+    }
+    open_to_all(dir);
+    drop(SharedLog::open(&env).unwrap());
+    assert_eq!(readable_by_others(dir), ["", "notes"]);
+}

@@ -13,7 +13,7 @@ use super::super::{
     Env, FileStorageOptions, Recovery, StateFolder, StorageError, incomplete, service_name,
 };
 use super::until::Until;
-use super::{Source, Target, file_list, holds_data, private_like, resolve_outside};
+use super::{Source, Target, file_list, holds_data, refuse_nested};
 use crate::runtime::Runtime;
 
 /// A new data directory into which a backup is about to be restored. All methods block.
@@ -37,7 +37,7 @@ impl Restore {
     /// `dir` holds files that do not belong to an incomplete copy, is in use, lies inside a data directory,
     /// or cannot be written.
     pub fn begin(dir: &Path) -> Result<Restore, StorageError> {
-        resolve_outside(dir)?;
+        refuse_nested(dir)?;
         Restore::begin_within(&StdFileSystem, dir)
     }
 
@@ -59,8 +59,7 @@ impl Restore {
     /// # Errors
     /// As for [`Inspection::back_up`](crate::storage::Inspection::back_up).
     pub fn copy(self, backup: &Path) -> Result<(), StorageError> {
-        let target = private_like(backup, &self.dir)?;
-        self.copy_between(Arc::new(ReadOnly), backup, target)
+        self.copy_between(Arc::new(ReadOnly), backup, Arc::new(StdFileSystem))
     }
 
     /// Like [`Restore::copy`], but leaves out all entries after `until`, for example to undo a mistaken
@@ -86,7 +85,7 @@ impl Restore {
                 return Err(error);
             }
         };
-        let fs = private_like(backup, &self.dir)?;
+        let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
         incomplete::discard_earlier_copy(&*fs, &self.dir)?;
         file_list::remove(&*fs, &self.dir)?;
         StateFolder::new(Arc::clone(&fs), &self.dir).clear()?;

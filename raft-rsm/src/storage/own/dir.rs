@@ -13,6 +13,7 @@ use super::super::data_dir::{
 use super::super::export::is_export;
 use super::super::file::first_write;
 use super::super::fs::Lock;
+use super::super::old_files::protect_node;
 use super::super::service_name::SERVICE;
 use super::super::state_folder::remove_from;
 use super::super::{Env, Storage, StorageError, empty_dir, incomplete, reserve};
@@ -310,6 +311,7 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
     // An earlier process may have been killed before its last rename was durable.
     env.fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
     create_dirs(&*env.fs, &folder(env))?;
+    protect_node(&*env.fs, path, &[FOLDER, OWNER, OWNER_TEMPORARY, OWNER_CHANGED]);
     Ok(Locked { lock, names, owner })
 }
 

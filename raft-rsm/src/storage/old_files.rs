@@ -1,0 +1,90 @@
+//! Makes the existing files of a starting node private. Releases up to 0.1.6 created them with the modes of
+//! the umask, and a copy or the `fsGroup` of Kubernetes may open them again.
+//!
+//! Only the node's own files change. The data directory itself belongs to the user: it may be the working
+//! directory or a mount point, and may hold other files.
+//!
+//! A private folder protects all its contents, whose own modes then matter only if they are moved. So a start
+//! does not read a folder that is private already, and limits its work in the others.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::baseline::{self, BASELINE};
+use super::data_dir::{
+    DAMAGED, GROUP_LABEL, IDENTITY, IDENTITY_TEMPORARY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER,
+};
+use super::fs::FileSystem;
+use super::service_name::{self, SERVICE};
+use super::{reserve, state_folder};
+
+/// How many files and subfolders a start examines below one folder. Without a limit, a host with 100,000 groups
+/// would need many seconds.
+const VISITS_MAX: usize = 10_000;
+
+/// The files and folders that a node may have with any storage.
+const OF_ANY_NODE: [&str; 7] = [
+    LOCK,
+    STATE,
+    state_folder::USED,
+    SERVICE,
+    service_name::TEMPORARY,
+    BASELINE,
+    baseline::TEMPORARY,
+];
+
+pub(super) const OF_FILE_STORAGE: [&str; 8] = [
+    GROUP_LABEL,
+    IDENTITY,
+    IDENTITY_TEMPORARY,
+    LOG,
+    SNAPSHOTS,
+    SYNC_MARKER,
+    reserve::NAME,
+    DAMAGED,
+];
+
+/// Protects the data directory `dir` of a node, whose storage has the files and folders `of_storage`.
+pub(super) fn protect_node(fs: &dyn FileSystem, dir: &Path, of_storage: &[&str]) {
+    protect(fs, dir, &[of_storage, &OF_ANY_NODE].concat());
+}
+
+/// Makes the files and folders `names` in `dir` private, with their contents. A failure is only logged, because a
+/// healthy node may use files of another owner, or a file system without modes.
+pub(crate) fn protect(fs: &dyn FileSystem, dir: &Path, names: &[&str]) {
+    let mut first_failure = None;
+    for name in names {
+        let path = dir.join(name);
+        match fs.make_private(&path) {
+            Ok(false) => {}
+            Ok(true) => protect_contents(fs, &path),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                // The folder may be a mount point of another owner, while its files belong to this user.
+                protect_contents(fs, &path);
+                first_failure.get_or_insert((path, error));
+            }
+        }
+    }
+    if let Some((path, error)) = first_failure {
+        tracing::warn!(path = %path.display(), %error, "cannot take the rights of other users from the node's files; let the node's user own them");
+    }
+}
+
+/// Does nothing if `path` is a file.
+fn protect_contents(fs: &dyn FileSystem, path: &Path) {
+    let contents = |dir: PathBuf| {
+        let names = fs.list(&dir).unwrap_or_default();
+        names.into_iter().take(VISITS_MAX).map(move |name| dir.join(name))
+    };
+    let mut unvisited = Vec::from_iter(contents(path.to_owned()));
+    for _ in 0..VISITS_MAX {
+        let Some(inner) = unvisited.pop() else { return };
+        if fs.make_private(&inner).is_ok_and(|was_open| was_open) {
+            unvisited.extend(contents(inner));
+        }
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests;
