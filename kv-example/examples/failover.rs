@@ -5,8 +5,8 @@
 //! cargo run --release -p kv-example --example failover -- 100
 //! ```
 //!
-//! Three nodes run in their own processes, with default settings, on the loopback interface and in
-//! a temporary directory. One client writes without a pause. Each time that the leader is killed by
+//! Three nodes run in their own processes, with a key and default settings, on the loopback interface
+//! and in a temporary directory. One client writes without a pause. Each time that the leader is killed by
 //! `kill -9` or transfers leadership, the program measures the longest time between two
 //! acknowledged writes. This pause includes the normal time of a write.
 
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_example::clerk::{Clerk, PutError};
-use kv_example::connect::{connect, with_deadline};
+use kv_example::connect::with_deadline;
 use kv_example::demo::Processes;
 use kv_example::store::{Store, Version};
 use raft_rsm::raft_core::{NodeId, Role};
@@ -56,7 +56,7 @@ async fn measure(arguments: &[OsString]) -> Outcome<()> {
         _ => return Err("usage: failover [ROUNDS]".into()),
     };
     let mut nodes = Processes::start("node")?;
-    let client = connect(&nodes.cluster, with_deadline(TIME_LIMIT))?;
+    let client = nodes.connect_options().options(|own| *own = with_deadline(TIME_LIMIT)).connect();
     let acknowledged = Acknowledged::default();
     tokio::spawn(write(client.clone(), acknowledged.clone()));
 

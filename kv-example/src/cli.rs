@@ -36,7 +36,7 @@ A cluster of three nodes on one machine (run each node in its own terminal):
   kv-example put --cluster $CLUSTER greeting hello
   kv-example get --cluster $CLUSTER greeting
 
-Without TLS, any program that reaches a node has all rights: see `kv-example certs --help`.
+On several machines, nodes and clients need a key: see `kv-example key --help`.
 
 Exit codes:
   0  success

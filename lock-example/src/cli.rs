@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use kv_example::clerk::Clerk;
 use kv_example::connect::{connect_to, with_deadline};
-use raft_rsm::Addresses;
+use kv_example::store::Store;
 use raft_rsm::runtime::TokioRuntime;
-use raft_service::Failure;
+use raft_rsm::{Addresses, Client};
 use raft_service::stdio::print_line;
 use raft_service::units::duration;
-use raft_service::{stdio, tls};
+use raft_service::{Failure, OperatorCommand, stdio, tls};
 use serde_json::json;
 
 use self::text::{AFTER_HELP, APPEND_HELP, DEMO_HELP, RUN_HELP};
@@ -35,11 +35,24 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for sending the request that closes the session. A session that is not closed expires.
 const CLOSE_WITHIN: Duration = Duration::from_millis(200);
 
-#[derive(Debug, Parser)]
-#[command(name = "lock-example", version, about = ABOUT, after_help = AFTER_HELP)]
-struct Cli {
-    #[command(subcommand)]
-    action: Action,
+/// The only operator's command of this program. The others belong to the store's program.
+const KEY: &str = "key";
+
+/// The parsed command line.
+struct Cli(Action);
+
+impl FromArgMatches for Cli {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Cli, clap::Error> {
+        match matches.subcommand_name() {
+            Some(KEY) => OperatorCommand::from_arg_matches(matches)
+                .map(|key| Cli(Action::Key(Box::new(key)))),
+            _ => Action::from_arg_matches(matches).map(Cli),
+        }
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Cli::from_arg_matches(matches).map(|cli| *self = cli)
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -54,6 +67,8 @@ enum Action {
     /// tests
     #[command(hide = true)]
     Hold(HoldArgs),
+    #[command(skip)]
+    Key(Box<OperatorCommand>),
 }
 
 /// The lock and its time limits.
@@ -83,7 +98,7 @@ impl LockArgs {
     }
 
     fn connect(&self) -> Result<FencedLock, Failure> {
-        locks(self.cluster.clone(), self.timeout())
+        locks(connect_to(self.cluster.clone(), with_deadline(self.timeout()))?)
     }
 }
 
@@ -141,13 +156,24 @@ struct HoldArgs {
 /// Parses the command line, runs the command, and returns the exit code. Errors are printed on
 /// stderr.
 pub async fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match tls::parse::<Cli>(Cli::command(), args) {
-        Ok(cli) => cli,
+    let action = match tls::parse(command(), args) {
+        Ok(Cli(action)) => action,
         Err(code) => return code,
     };
-    let code = act(cli.action).await;
+    let code = act(action).await;
     stdio::finish();
     code
+}
+
+fn command() -> Command {
+    let operator = OperatorCommand::augment_subcommands(Command::new("operator"));
+    Action::augment_subcommands(Command::new(env!("CARGO_PKG_NAME")))
+        .subcommands(operator.find_subcommand(KEY).map(|key| key.clone().display_order(None)))
+        .version(env!("CARGO_PKG_VERSION"))
+        .about(ABOUT)
+        .after_help(AFTER_HELP)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
 }
 
 async fn act(action: Action) -> ExitCode {
@@ -156,6 +182,7 @@ async fn act(action: Action) -> ExitCode {
         Action::Append(args) => append(&args),
         Action::Demo(args) => demo::run(args.json).await,
         Action::Hold(args) => hold_lock(args).await,
+        Action::Key(key) => key.run().await,
     };
     outcome.map_or_else(Failure::report, |()| ExitCode::SUCCESS)
 }
@@ -217,10 +244,9 @@ async fn hold_lock(args: HoldArgs) -> Result<(), Failure> {
     hold::run(&args.lock.connect()?, name, *ttl, *wait, &FencedFile::new(&args.file)).await
 }
 
-/// Connects to the locks of a cluster. `timeout` limits each request.
-pub(crate) fn locks(cluster: Addresses, timeout: Duration) -> Result<FencedLock, Failure> {
+/// Returns the locks in the store of `client`.
+pub(crate) fn locks(client: Client<Store>) -> Result<FencedLock, Failure> {
     let runtime = TokioRuntime::current().map_err(Failure::environment)?;
-    let client = connect_to(cluster, with_deadline(timeout))?;
     Ok(FencedLock::new(Clerk::in_session(client), Arc::new(runtime)))
 }
 
@@ -254,13 +280,11 @@ fn ttl(text: &str) -> Result<Duration, String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn cli_definition_is_valid() {
-        Cli::command().debug_assert();
+        command().debug_assert();
     }
 
     #[test]
@@ -272,9 +296,8 @@ mod tests {
     #[test]
     fn run_takes_all_after_two_dashes_as_command() {
         let line = "lock-example run --cluster 1=a:1 --name n -- sh -c --name";
-        let Action::Run(args) = Cli::try_parse_from(line.split(' ')).unwrap().action else {
-            panic!("{line}")
-        };
+        let matches = command().try_get_matches_from(line.split(' ')).unwrap();
+        let Ok(Cli(Action::Run(args))) = Cli::from_arg_matches(&matches) else { panic!("{line}") };
         assert_eq!(args.command, ["sh", "-c", "--name"]);
     }
 }

@@ -53,21 +53,21 @@ pub(crate) async fn run(json: bool) -> Result<(), Failure> {
     }
 }
 
-struct Stage {
+struct Stage<'a> {
     json: bool,
     locks: FencedLock,
-    cluster: String,
+    nodes: &'a DemoCluster,
     file: FencedFile,
     path: std::path::PathBuf,
 }
 
-impl Stage {
-    fn new(json: bool, nodes: &DemoCluster, dir: &Path) -> Result<Stage, Failure> {
+impl<'a> Stage<'a> {
+    fn new(json: bool, nodes: &'a DemoCluster, dir: &Path) -> Result<Stage<'a>, Failure> {
         let path = dir.join("fenced.txt");
         Ok(Stage {
             json,
-            locks: locks(nodes.cluster().into(), TIME_LIMIT)?,
-            cluster: nodes.cluster().to_string(),
+            locks: locks(nodes.client(TIME_LIMIT))?,
+            nodes,
             file: FencedFile::new(&path),
             path,
         })
@@ -123,7 +123,7 @@ impl Stage {
     }
 
     async fn killed_holder(&self) -> Result<(), Failure> {
-        let mut holder = Holder::start(&self.cluster, "fragile", TTL, &self.path).await?;
+        let mut holder = Holder::start(self.nodes, "fragile", TTL, &self.path).await?;
         holder.write("written by a process that is killed").await?;
         let token = holder.token();
         self.tell(
@@ -153,7 +153,7 @@ impl Stage {
     }
 
     async fn paused_holder(&self) -> Result<(), Failure> {
-        let mut holder = Holder::start(&self.cluster, "paused", TTL, &self.path).await?;
+        let mut holder = Holder::start(self.nodes, "paused", TTL, &self.path).await?;
         let old = holder.token();
         self.tell(
             "held",

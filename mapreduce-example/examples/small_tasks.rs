@@ -25,16 +25,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use kv_example::clerk::Clerk as StoreClerk;
+use kv_example::connect::with_deadline;
 use kv_example::demo::Processes;
 use kv_example::store::Version;
-use mapreduce_example::client::clerk;
-use mapreduce_example::coordinator::JobState;
+use mapreduce_example::coordinator::{Clerk, JobState};
 use mapreduce_example::job::Registry;
 use mapreduce_example::task::{Counts, Executor, JobSpec, Split, Stop, TaskError, Work};
 use mapreduce_example::worker::{ExecutionMode, HANG_MAX, Worker, WorkerOptions};
-use raft_rsm::ConnectOptions;
 use raft_rsm::runtime::TokioRuntime;
-use tokio::runtime::Handle;
 
 /// The minimum ratio of the tasks per second to the puts per second. It is less than 1, because a
 /// task costs more than a put: the worker usually sends a command and a query for it.
@@ -99,20 +97,15 @@ async fn measure(arguments: &[OsString]) -> Outcome<f64> {
 /// Measures how many puts the store handles in a second.
 async fn puts(count: u32, clients: u32) -> Outcome<f64> {
     let nodes = Processes::start("node")?;
-    let store = || -> Outcome<StoreClerk> {
-        Ok(StoreClerk::new(kv_example::connect::connect(
-            &nodes.cluster,
-            kv_example::connect::with_deadline(TIME_LIMIT),
-        )?))
-    };
+    let options = nodes.connect_options().options(|own| *own = with_deadline(TIME_LIMIT));
+    let store = || StoreClerk::new(options.clone().connect());
     let value = Bytes::from_static(&[b'v'; 128]);
-    store()?.put("ready", value.clone(), Version::ABSENT).await?;
+    store().put("ready", value.clone(), Version::ABSENT).await?;
     let begin = Instant::now();
     let clients = (0..clients).map(|number| {
         let store = store();
         let value = value.clone();
         async move {
-            let store = store?;
             let key = format!("key {number}");
             for put in 0..count / clients {
                 store.put(&key, value.clone(), Version(put.into())).await?;
@@ -127,12 +120,12 @@ async fn puts(count: u32, clients: u32) -> Outcome<f64> {
 /// Measures how many tasks the coordinator hands out in a second.
 async fn hand_out(tasks: u32, workers: u32) -> Outcome<f64> {
     let nodes = Processes::start("coordinator")?;
-    let clerk = clerk(&nodes.cluster, TIME_LIMIT)?;
+    let clerk = Clerk::new(nodes.connect_options().deadline(TIME_LIMIT).connect());
     clerk.jobs().await?;
     let runtime = Arc::new(TokioRuntime::current()?);
     let mut working = Vec::new();
     for _ in 0..workers {
-        let client = ConnectOptions::new(&nodes.cluster).tokio(Handle::current()).connect();
+        let client = nodes.connect_options().connect();
         let options = WorkerOptions { slots: 1, mode: ExecutionMode::Tasks, hang_max: HANG_MAX };
         let (worker, _) =
             Worker::new(Arc::clone(&runtime) as _, client, Arc::new(Nothing), options);

@@ -2,45 +2,45 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
-use raft_rsm::{Cluster, NodeId};
-use raft_service::free_ports;
+use raft_rsm::{Cluster, ConnectOptions, NodeId};
+use raft_service::{TemporaryKey, free_ports};
+use tokio::runtime::Handle;
 
 /// A cluster whose nodes are child processes. They run the current executable, so that no other executable
-/// has to be found. Dropping this value kills them, and deletes their data.
+/// has to be found. Dropping this value kills them, and deletes their data and their key.
 #[derive(Debug)]
 pub struct Processes {
-    /// The nodes and their addresses.
-    pub cluster: Cluster,
+    cluster: Cluster,
     subcommand: &'static str,
     nodes: BTreeMap<NodeId, Child>,
-    dir: tempfile::TempDir,
+    key: TemporaryKey,
 }
 
 impl Processes {
     /// Starts a new cluster. `subcommand` is the command of this program that runs a node.
     pub fn start(subcommand: &'static str) -> io::Result<Processes> {
         let cluster = free_ports(3).map_err(io::Error::other)?;
-        let dir = tempfile::tempdir()?;
-        let mut all = Processes { cluster, subcommand, nodes: BTreeMap::new(), dir };
+        let key = TemporaryKey::create("kv-example-").map_err(io::Error::other)?;
+        let mut all = Processes { cluster, subcommand, nodes: BTreeMap::new(), key };
         (1..=3).try_for_each(|id| all.start_node(NodeId(id)))?;
         Ok(all)
+    }
+
+    /// Returns the options of a client of these nodes.
+    ///
+    /// # Panics
+    /// The caller is not on a tokio runtime.
+    pub fn connect_options(&self) -> ConnectOptions {
+        ConnectOptions::new(&self.cluster).tls(self.key.tls()).tokio(Handle::current())
     }
 
     /// Starts a node, with its data if it has run before.
     pub fn start_node(&mut self, id: NodeId) -> io::Result<()> {
         let cluster = self.cluster.to_string();
-        let data = self.dir.path().join(id.to_string());
-        let mut command = Command::new(std::env::current_exe()?);
-        // Do not pass on options from the environment: they belong to another cluster.
-        for (variable, _) in std::env::vars_os() {
-            if variable.as_encoded_bytes().starts_with(b"RAFT_") {
-                command.env_remove(variable);
-            }
-        }
-        // Only this process may report to systemd.
-        command.env_remove("NOTIFY_SOCKET");
+        let data = self.key.folder().join(id.to_string());
+        let mut command = self.key.command(&std::env::current_exe()?);
         command.args([self.subcommand, "--id", &id.to_string(), "--cluster", &cluster]);
         command.args((!data.exists()).then_some("--init")).arg("--data").arg(data);
         command.env("RUST_LOG", "error").stdin(Stdio::null()).stdout(Stdio::null());

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use kv_example::demo::DemoCluster;
 use raft_service::Failure;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -24,24 +25,14 @@ pub(super) struct Holder {
 impl Holder {
     /// Starts this program as a lock holder, and returns when it holds the lock.
     pub(super) async fn start(
-        cluster: &str,
+        nodes: &DemoCluster,
         name: &str,
         ttl: Duration,
         file: &Path,
     ) -> Result<Holder, Failure> {
         let program = std::env::current_exe().map_err(Failure::environment)?;
-        let mut command = Command::new(program);
-        // Do not pass on the `RAFT_*` variables. They configure the user's own cluster, not the temporary
-        // cluster of the demonstration.
-        for (variable, _) in std::env::vars_os() {
-            if variable.as_encoded_bytes().starts_with(b"RAFT_") {
-                command.env_remove(variable);
-            }
-        }
-        // The holder must not send notifications to systemd on behalf of this process.
-        command.env_remove("NOTIFY_SOCKET");
-        let mut child = command
-            .args(["hold", "--cluster", cluster, "--name", name, "--file"])
+        let mut child = Command::from(nodes.key().command(&program))
+            .args(["hold", "--cluster", &nodes.cluster().to_string(), "--name", name, "--file"])
             .arg(file)
             .args(["--ttl", &format!("{}ms", ttl.as_millis())])
             .stdin(Stdio::piped())

@@ -32,3 +32,15 @@ fn lock_needs_a_certificate_that_may_write() {
     let plain = || run(&["run", "--cluster", list, "--name", "a", "--wait", "500ms", "--", "true"]);
     wait_until("the refusal", || plain().stderr.contains("requires TLS"));
 }
+
+#[test]
+#[cfg_attr(windows, ignore = "it needs the program echo")]
+fn lock_is_held_with_a_key_from_its_own_subcommand() {
+    let store = ProcessCluster::new(1);
+    let key = store.path("cluster.key");
+    run(&["key", &key]).ok();
+    let nodes = Nodes::spawn(store, "--tls cluster.key");
+    let list = &nodes.store.members;
+    let ran = run(&["run", "--cluster", list, "--name", "a", "--tls", &key, "--", "echo", "held"]);
+    assert_eq!(ran.ok().text(), "held\n");
+}

@@ -14,7 +14,7 @@ use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
 use raft_sim::hosts::{Counts, Setup, World, run_seeds};
 use shard_example::{Clerk, Store, add_machines};
-use test_support::{Ran, ServiceCluster};
+use test_support::{Ran, ServiceCluster, TestDir};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shard-example");
 const KEYS: usize = 8;
@@ -40,8 +40,27 @@ fn run(hosts: &ServiceCluster, line: &str) -> Ran {
 
 #[test]
 fn demo_ends_with_each_key_as_written() {
-    let text = Ran::of(Command::new(PROGRAM).arg("demo")).ok().text().to_owned();
+    let dir = TestDir::create();
+    let mut demo = Command::new(PROGRAM);
+    // The hosts would not start with these variables.
+    demo.envs([("RAFT_TLS", "missing"), ("RAFT_CONFIG", "missing")]);
+    let text = Ran::of(demo.arg("demo").env("TMPDIR", dir.path())).ok().text().to_owned();
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     assert!(text.contains("group 3: 21 shards") && text.contains("keys are as written"), "{text}");
+}
+
+#[test]
+fn commands_work_with_the_key_of_the_host() {
+    let mut host = hosts(PROGRAM, 1);
+    run(&host, "key cluster.key").ok();
+    host.test_dir().create_data(1);
+    let key = host.path("cluster.key");
+    host.restart_with(1, &["--cluster-id", "0000000000000001", "--tls", &key]);
+    let with_key = |line: &str| run(&host, &format!("{line} --tls cluster.key")).ok();
+    for line in ["init --on 1", "join 1 --on 1", "put a b"] {
+        with_key(line);
+    }
+    assert_eq!(with_key("get a").text(), "b\n");
 }
 
 #[test]
