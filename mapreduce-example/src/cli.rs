@@ -35,7 +35,7 @@ Run a job on this machine:
   mapreduce-example generate text/ --files 8 --bytes 400000
   mapreduce-example run --job word-count --input 'text/*.txt' --output counts/
 
-With a coordinator of three nodes (start each in its own terminal, or on machines that can access the same data):
+With a coordinator of three nodes (start each in its own terminal):
   CLUSTER=1=127.0.0.1:7301,2=127.0.0.1:7302,3=127.0.0.1:7303
   mkdir node1 node2 node3
   mapreduce-example node --id 1 --cluster $CLUSTER --data node1 --auto
@@ -43,6 +43,8 @@ With a coordinator of three nodes (start each in its own terminal, or on machine
   mapreduce-example node --id 3 --cluster $CLUSTER --data node3 --auto
   mapreduce-example worker --cluster $CLUSTER
   mapreduce-example submit --cluster $CLUSTER --job word-count --input 'text/*.txt' --output counts/ --wait
+
+On several machines, all commands need a key (see `mapreduce-example key --help`), and the workers need the same data.
 
 Warnings are logged to stderr. RUST_LOG sets the level (warn, info, debug).
 
@@ -80,7 +82,7 @@ enum Action {
     Run(RunArgs),
     /// Run one node of the coordinator until it receives a signal to stop
     Node(Box<NodeArgs>),
-    /// The same as `node`, except that SIGHUP stops it, and that only --http-tokens turns HTTPS on
+    /// The same as `node`, except that SIGHUP stops it, and that a page on a loopback address needs no login
     Coordinator(Box<CoordinatorArgs>),
     /// Run a worker until it receives a signal to stop, or until the coordinator is closed and all
     /// jobs are done
@@ -190,9 +192,12 @@ struct RunArgs {
     /// The number of coordinator nodes. Each is a process
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
     coordinators: u32,
-    /// Serve a live page of the job at this address, without encryption or login
+    /// Serve a live page of the job at this loopback address
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
+    /// Let --http serve other machines and users, without encryption or login. The page shows file names and keys
+    #[arg(long)]
+    insecure: bool,
     /// Print the report as a JSON object
     #[arg(long)]
     json: bool,
@@ -313,11 +318,11 @@ fn as_node(node: Command) -> Command {
 
 /// Changes the help texts in which the subcommand `coordinator` differs from `node`.
 fn as_coordinator(node: Command) -> Command {
-    let see = "SIGTERM, SIGINT and SIGHUP stop the node cleanly. With --tls, the node reads changed certificates within a second. \
+    let see = "SIGTERM, SIGINT and SIGHUP stop the node cleanly. With --tls, the node reads a changed key within a second. \
                The help of `node` explains the first start and later starts.";
     node.after_help(see).mut_args(|arg| match arg.get_id().as_str() {
-        "http" => arg.help("Serve a live page of the jobs, probes and metrics at this address. Without --http-tokens, there is no encryption and no login"),
-        "http_tokens" => arg.help("Serve HTTPS, and accept certificates and the bearer tokens in this file: see the command `token`. Needs --tls"),
+        "http" => arg.help("Serve a live page of the jobs, probes and metrics at this address. With --tls, they use HTTPS. But without --http-tokens, they stay plain on a loopback address, and with --insecure"),
+        "http_tokens" => arg.help("Serve HTTPS on any address, and also accept the bearer tokens in this file: see the command `token`. Needs --tls"),
         "http_host" => arg.help("Answer HTTP requests for this host name too. Repeat the option for more names"),
         _ => arg,
     })
@@ -393,8 +398,8 @@ async fn work(args: WorkerArgs, registry: Registry) -> Result<(), Failure> {
 }
 
 async fn run_here(args: RunArgs, registry: Registry) -> Result<(), Failure> {
-    let RunArgs { job, workers, slots, hang, coordinators, http, json } = args;
-    let server = Server::bind(http).await?;
+    let RunArgs { job, workers, slots, hang, coordinators, http, insecure, json } = args;
+    let server = Server::bind(http, insecure).await?;
     let workers = workers.unwrap_or_else(|| cores().div_ceil(2));
     let slots = slots.unwrap_or_else(|| cores().div_ceil(workers));
     let submit::Prepared { spec, is_to_be_cleared } =

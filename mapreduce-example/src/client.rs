@@ -1,30 +1,17 @@
-//! Creates clients of the coordinator.
+//! Creates the client of a worker, and the tokens of jobs.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::{Addresses, Client, Cluster, Runtime};
-use raft_service::Failure;
+use raft_rsm::{Addresses, Client, Runtime};
 use raft_service::tls::client_options;
 
+use crate::coordinator::Coordinator;
 use crate::coordinator::limits::LEASE;
-use crate::coordinator::{Clerk, Coordinator};
 
 /// The default time limit of a worker's request.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Creates a client that submits jobs and asks for their state. It runs on the caller's tokio runtime.
-/// `deadline` is the time limit of each request.
-///
-/// # Errors
-/// Returns an error if the caller is not on a tokio runtime.
-pub fn clerk(cluster: &Cluster, deadline: Duration) -> Result<Clerk, Failure> {
-    let runtime = tokio::runtime::Handle::try_current().map_err(Failure::environment)?;
-    Ok(Clerk::new(
-        client_options(Addresses::from(cluster)).deadline(deadline).tokio(runtime).connect(),
-    ))
-}
 
 /// Creates a client for a worker, on threads of its own. Computation in the worker therefore does
 /// not block the client.

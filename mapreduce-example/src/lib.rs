@@ -17,7 +17,7 @@
 //! | [`cli`] | the command line |
 //! | `progress` | shows the progress of a job on the terminal |
 //! | `dashboard` | shows the jobs on a live web page |
-//! | [`client`] | creates clients of the coordinator |
+//! | `client` | creates the client of a worker |
 //! | `blocking` | runs blocking work outside the tokio runtime |
 //! | `swarm` | simulated clusters and workers with injected faults, with the feature `swarm` |
 //!
@@ -26,7 +26,7 @@
 
 mod blocking;
 pub mod cli;
-pub mod client;
+mod client;
 pub mod coordinator;
 mod dashboard;
 pub mod data;

@@ -7,11 +7,11 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use raft_rsm::Cluster;
-use raft_service::Failure;
-use tempfile::TempDir;
+use raft_rsm::{Cluster, ConnectOptions};
+use raft_service::{Failure, TemporaryKey};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -88,7 +88,7 @@ struct Reports {
     used: Option<Used>,
 }
 
-/// All children, and the data folder of the coordinator's nodes.
+/// All children, and their key.
 pub(super) struct Children {
     program: PathBuf,
     cluster: Cluster,
@@ -106,9 +106,9 @@ pub(super) struct Children {
     /// nodes, then those of the workers.
     used: [Used; 2],
     died: u32,
-    /// The data folder of the coordinator's nodes. It is declared last, so that the nodes are
-    /// dropped, and thereby killed, before the folder is deleted.
-    dir: TempDir,
+    /// The key's private folder also holds the data of the coordinator's nodes. It is declared last, so that the
+    /// nodes are dropped, and thereby killed, before the folder is deleted.
+    key: TemporaryKey,
 }
 
 impl Children {
@@ -121,14 +121,7 @@ impl Children {
     ) -> Result<Children, Failure> {
         let program = std::env::current_exe()
             .map_err(|error| Failure::environment(format!("cannot find this program: {error}")))?;
-        // Make the folder private: it will hold data from the inputs, which other users may not be
-        // allowed to read.
-        let mut builder = tempfile::Builder::new();
-        #[cfg(unix)]
-        builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
-        let dir = builder.prefix("mapreduce-").tempdir().map_err(|error| {
-            Failure::environment(format!("cannot create a temporary folder: {error}"))
-        })?;
+        let key = TemporaryKey::create("mapreduce-")?;
         let cluster = raft_service::free_ports(coordinators.into())?;
         let (running, missing, short_lives, used) = Default::default();
         let mut children = Children {
@@ -141,7 +134,7 @@ impl Children {
             losses_max,
             used,
             died: 0,
-            dir,
+            key,
         };
         let nodes = (1..=coordinators).map(Role::Coordinator);
         for role in nodes.chain((1..=workers).map(Role::Worker)) {
@@ -167,9 +160,9 @@ impl Children {
         Ok(())
     }
 
-    /// The addresses of the coordinator's nodes.
-    pub(super) fn cluster(&self) -> &Cluster {
-        &self.cluster
+    /// The options of a client of the coordinator's nodes.
+    pub(super) fn connect_options(&self) -> ConnectOptions {
+        ConnectOptions::new(&self.cluster).tls(self.key.tls()).tokio(Handle::current())
     }
 
     /// The total number of deaths among all children.
@@ -319,20 +312,11 @@ impl Children {
     }
 
     fn begin(&mut self, role: Role, is_first: bool) -> Result<(), Failure> {
-        let mut command = Command::new(&self.program);
-        // Do not pass on the `RAFT_` environment variables. They are meant for another cluster, not for the
-        // temporary one that this process starts.
-        for (variable, _) in std::env::vars_os() {
-            if variable.as_encoded_bytes().starts_with(b"RAFT_") {
-                command.env_remove(variable);
-            }
-        }
-        // Only this process may report to systemd.
-        command.env_remove("NOTIFY_SOCKET");
+        let mut command = Command::from(self.key.command(&self.program));
         let cluster = self.cluster.to_string();
         match role {
             Role::Coordinator(id) => {
-                let data = self.dir.path().join(format!("node{id}"));
+                let data = self.key.folder().join(format!("node{id}"));
                 command.args(["coordinator", "--id", &id.to_string(), "--cluster", &cluster]);
                 command.arg("--data").arg(data);
                 if is_first {

@@ -53,7 +53,7 @@ fn page_of_run_shows_straggler_and_end_of_job() {
         browser.shows("#details", text);
     }
     fs::remove_file(stage.join("held/map-2")).unwrap();
-    assert!(!running.end().ok().stderr.contains("no encryption"));
+    running.end().ok();
     browser.shows("#details", "succeeded");
 }
 
