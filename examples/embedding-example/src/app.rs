@@ -6,18 +6,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::connect_info::Connected;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::middleware::from_fn;
 use axum::routing::{get, post};
-use axum::serve::ListenerExt;
+use axum::serve::IncomingStream;
 use raft_rsm::storage::RedbStorage;
-use raft_rsm::transport::Streams;
+use raft_rsm::transport::{Streams, Tls};
 use raft_rsm::{Cluster, NodeId, Raft, ServeOptions, StateMachine, StopReason, with_causes};
 use raft_service::{Failure, OperatorCommand};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
 use crate::counter::Counter;
+use crate::login::{Caller, require_own_user};
 
 /// A replicated counter with one port for its routes and for Raft
 #[derive(clap::Parser)]
@@ -42,6 +45,9 @@ struct ServeArgs {
     /// The port of the application
     #[arg(long, value_name = "HOST:PORT")]
     listen: String,
+    /// The cluster key, which the command `key` creates
+    #[arg(long, value_name = "FILE")]
+    tls: PathBuf,
     /// Keep the log in a redb database
     #[arg(long)]
     redb: bool,
@@ -77,7 +83,9 @@ async fn serve(
 ) -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let signal = stop_signal()?;
-    let mut options = ServeOptions::auto(&args.cluster, NodeId(args.id), args.data);
+    // TLS runs inside each stream, so Raft's route serves only the holders of the key.
+    let key = Tls::open(args.tls)?;
+    let mut options = ServeOptions::auto(&args.cluster, NodeId(args.id), args.data).tls(key);
     if args.redb {
         options = options.own_storage(RedbStorage::factory());
     }
@@ -88,7 +96,8 @@ async fn serve(
     println!("ready: node {} listens on {}", args.id, args.listen);
 
     let routes = Router::new().route("/add/{key}", post(add)).route("/count", get(count));
-    let routes = routes.with_state(raft.clone()).merge(raft_route);
+    let routes =
+        routes.route_layer(from_fn(require_own_user)).with_state(raft.clone()).merge(raft_route);
     let reason = run(raft, listener, routes, signal).await;
     if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
 }
@@ -100,7 +109,7 @@ async fn run(
     routes: Router,
     signal: impl Future<Output = ()>,
 ) -> StopReason {
-    let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
+    let routes = routes.into_make_service_with_connect_info::<Caller>();
     let (stop, stopping) = tokio::sync::oneshot::channel::<()>();
     let server =
         axum::serve(listener, routes).with_graceful_shutdown(async { drop(stopping.await) });
@@ -116,6 +125,14 @@ async fn run(
     let _ = tokio::time::timeout(Duration::from_secs(11), server).await;
     raft.shutdown().await;
     raft.stopped().await
+}
+
+/// axum calls this for each accepted connection.
+impl Connected<IncomingStream<'_, TcpListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, TcpListener>) -> Caller {
+        drop(stream.io().set_nodelay(true));
+        Caller::of(stream.io())
+    }
 }
 
 /// Increments the counter once per `key`. A client without an answer can resend the same key to any node.

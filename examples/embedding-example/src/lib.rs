@@ -6,4 +6,5 @@ pub mod app;
 pub mod counter;
 #[cfg(feature = "tonic")]
 pub mod grpc;
+mod login;
 pub mod upgrade;

@@ -4,11 +4,13 @@
 use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, Read};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
+use raft_rsm::transport::{PortAccess, Tls};
 use raft_rsm::{
     Begin, Cluster, ConnectOptions, Context, NodeId, Raft, ServeOptions, SnapshotView,
     StateMachine, with_causes,
@@ -18,10 +20,11 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
 const USAGE: &str = "wrong arguments; usage:
-  node --id ID --cluster LIST --data DIR --health HOST:PORT [--auto | --init]
+  node --id ID --cluster LIST --data DIR --health IP:PORT [--auto | --init]
   add NUMBER --cluster LIST
   get --cluster LIST
-LIST is ID=HOST:PORT,ID=HOST:PORT,... Use --auto at every start, or --init at the first one";
+LIST is ID=HOST:PORT,ID=HOST:PORT,... Use --auto at every start, or --init at the first one.
+On several machines, set RAFT_TLS to the file from `raftctl key cluster.key`";
 
 /// The state machine. Each replica applies the same commands in the same order.
 struct Counter(u64);
@@ -69,9 +72,11 @@ async fn main() -> ExitCode {
 async fn run(mut args: Vec<String>) -> Result<(), Box<dyn Error>> {
     let cluster: Cluster = flag(&mut args, "--cluster")?;
     let command = if args.is_empty() { String::new() } else { args.remove(0) };
-    let client = || ConnectOptions::new(&cluster).tokio(Handle::current()).connect::<Counter>();
+    let key = std::env::var_os("RAFT_TLS").map(Tls::open).transpose()?;
+    let options = ConnectOptions::new(&cluster).tls(key.clone()).tokio(Handle::current());
+    let client = || options.connect::<Counter>();
     match (command.as_str(), args.as_slice()) {
-        ("node", _) => node(&cluster, args).await?,
+        ("node", _) => node(&cluster, key, args).await?,
         ("add", [number]) => {
             let number = number.parse().map_err(|error| format!("add {number}: {error}"))?;
             println!("{}", client().propose(&number).await?);
@@ -83,10 +88,14 @@ async fn run(mut args: Vec<String>) -> Result<(), Box<dyn Error>> {
 }
 
 /// Runs a node until Ctrl-C, SIGTERM on Unix, or Ctrl-Break on Windows.
-async fn node(cluster: &Cluster, mut args: Vec<String>) -> Result<(), Box<dyn Error>> {
+async fn node(
+    cluster: &Cluster,
+    key: Option<Tls>,
+    mut args: Vec<String>,
+) -> Result<(), Box<dyn Error>> {
     let id = NodeId(flag(&mut args, "--id")?);
     let data: PathBuf = flag(&mut args, "--data")?;
-    let health: String = flag(&mut args, "--health")?;
+    let health: SocketAddr = flag(&mut args, "--health")?;
     let options = match args.as_slice() {
         [auto] if auto == "--auto" => ServeOptions::auto(cluster, id, data),
         [init] if init == "--init" => ServeOptions::new(cluster, id, data, Begin::Anew),
@@ -97,13 +106,17 @@ async fn node(cluster: &Cluster, mut args: Vec<String>) -> Result<(), Box<dyn Er
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     #[cfg(windows)]
     let mut terminate = tokio::signal::windows::ctrl_break()?;
-    let probes = TcpListener::bind(&health).await;
+    // Without a key, this port follows the same rule as the node's. With a key, any caller may ask, because a load
+    // balancer has no key.
+    let access = PortAccess::of(key.is_some(), false);
+    access.check_listen(health)?;
+    let probes = TcpListener::bind(health).await;
     let probes = probes.map_err(|error| format!("cannot listen on --health {health}: {error}"))?;
-    let raft = options.tokio(Handle::current()).serve(Counter(0)).await?;
+    let raft = options.tls(key).tokio(Handle::current()).serve(Counter(0)).await?;
     println!("ready: node {id}, health probe at http://{}", probes.local_addr()?);
     tokio::select! {
         reason = raft.stopped() => return Err(reason.into()),
-        () = answer_probes(&probes, &raft) => {}
+        () = answer_probes(&probes, access, &raft) => {}
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }
@@ -112,16 +125,19 @@ async fn node(cluster: &Cluster, mut args: Vec<String>) -> Result<(), Box<dyn Er
     Ok(())
 }
 
-/// Answers each HTTP request with 200 if the node knows a leader, and with 503 otherwise.
-async fn answer_probes(probes: &TcpListener, raft: &Raft<Counter>) {
+/// Answers each HTTP request with 200 if the node knows a leader, and with 503 otherwise. The answer tells
+/// nothing else.
+async fn answer_probes(probes: &TcpListener, access: PortAccess, raft: &Raft<Counter>) {
     loop {
-        let Ok((mut stream, _)) = probes.accept().await else {
+        let Ok((mut stream, peer)) = probes.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let (status, text) = match raft.status().leader {
-            Some(leader) => ("200 OK", format!("the leader is node {leader}\n")),
-            None => ("503 Service Unavailable", "no leader is known\n".to_owned()),
+        let admitted = stream.local_addr().and_then(|local| access.check_accepted(local, peer));
+        let (status, text) = match (admitted, raft.status().leader) {
+            (Err(_), _) => ("403 Forbidden", "without a key, this port serves only its own user\n"),
+            (Ok(()), Some(_)) => ("200 OK", "a leader is known\n"),
+            (Ok(()), None) => ("503 Service Unavailable", "no leader is known\n"),
         };
         let length = text.len();
         let answer = format!(

@@ -1,11 +1,10 @@
 //! Runs the service as three processes.
 
 use std::env;
-use std::io::Write as _;
-use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use test_support::{ProcessCluster, Ran, eventually, free_address};
+use test_support::http::try_ask;
+use test_support::{ProcessCluster, Ran, TIME_LIMIT, eventually, free_address, wait_until};
 
 use super::*;
 
@@ -39,15 +38,18 @@ fn service(arguments: &[&str]) -> Command {
     command
 }
 
-/// Returns the leader that a node reports to a health probe at this address.
-fn leader_at(health: &str) -> Option<usize> {
-    let mut stream = TcpStream::connect(health).ok()?;
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: node\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).ok()?;
-    let leader = answer.trim_end().rsplit_once("the leader is node ")?.1.parse().ok();
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-    leader
+/// Returns whether the health probe at this address answers with 200.
+fn is_healthy(health: &str) -> bool {
+    try_ask(health, "GET", "/", &[], b"", TIME_LIMIT).is_ok_and(|answer| answer.status == 200)
+}
+
+#[test]
+fn probe_on_a_network_is_refused_without_a_key() {
+    let nodes = ProcessCluster::new(1);
+    let data = nodes.path("data");
+    let node = ["node", "--id", "1", "--cluster", &nodes.members, "--data", &data];
+    let mut command = service(&[&node[..], &["--health", "203.0.113.1:8101"]].concat());
+    Ran::of(command.env_remove("RAFT_TLS")).fails_last(1, &["without a key", "203.0.113.1:8101"]);
 }
 
 #[test]
@@ -55,6 +57,13 @@ fn leader_at(health: &str) -> Option<usize> {
 fn service_survives_a_killed_node_and_ends_gracefully() {
     let nodes = &mut ProcessCluster::new(3);
     let cluster = nodes.members.clone();
+    let key_file = nodes.path("cluster.key");
+    let key = Tls::create_key(&key_file).unwrap();
+    let service = |arguments: &[&str]| {
+        let mut command = service(arguments);
+        command.env("RAFT_TLS", &key_file);
+        command
+    };
     let probes = [(); 3].map(|()| free_address());
     let start = |nodes: &mut ProcessCluster, id: usize, more: &[&str]| {
         let data = nodes.data(id);
@@ -73,7 +82,11 @@ fn service_survives_a_killed_node_and_ends_gracefully() {
     };
 
     (1..=3).for_each(|id| start(nodes, id, &["--init"]));
-    let leader = eventually("a leader", || probes.iter().find_map(|probe| leader_at(probe)));
+    wait_until("a leader", || probes.iter().all(|probe| is_healthy(probe)));
+    let client = ConnectOptions::new(cluster.parse::<Cluster>().unwrap()).tls(key).connect::<()>();
+    let leader =
+        eventually("the leader", || raft_rsm::block_on(client.status(NodeId(1))).ok()?.leader);
+    let leader = usize::try_from(leader.0).unwrap();
     let value = call(&["add", "5"]);
     assert!(value >= 5);
 
@@ -82,7 +95,7 @@ fn service_survives_a_killed_node_and_ends_gracefully() {
     assert!(call(&["get"]) >= value);
 
     start(nodes, leader, &[]);
-    eventually("the restarted node", || leader_at(&probes[leader - 1]));
+    wait_until("the restarted node", || is_healthy(&probes[leader - 1]));
     (1..=3).for_each(|id| nodes.node(id).signal("TERM"));
     (1..=3).for_each(|id| assert_eq!(nodes.node(id).wait(), 0, "node {id}"));
 }

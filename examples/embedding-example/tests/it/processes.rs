@@ -9,12 +9,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
+use test_support::http::ask;
 use test_support::proxy::{Configuration, Kind};
 use test_support::{
     Ran, ServiceCluster, TIME_LIMIT, eventually, free_address, member_list, wait_until,
 };
 
 const AXUM: &str = env!("CARGO_BIN_EXE_axum-counter");
+const KEY: &str = "cluster.key";
 
 struct Site {
     nodes: ServiceCluster,
@@ -27,6 +29,9 @@ impl Site {
     fn new(program: &str, path: &str, options: &[&str]) -> Site {
         let mut nodes = ServiceCluster::new(program, 0, options);
         nodes.node_name = "serve";
+        nodes.run(&["key", KEY]).ok();
+        let key = nodes.path(KEY);
+        nodes.options.extend(["--tls".to_owned(), key]);
         let ports: Vec<_> = (0..4).map(|_| free_address()).collect();
         let urls = ports.iter().map(|port| format!("http://{port}{path}")).collect();
         Site { nodes, ports, urls }
@@ -48,7 +53,7 @@ impl Site {
 
     /// Runs an operator's command. It may fail while the cluster elects a leader.
     fn operate(&self, count: usize, args: &str) {
-        let args = format!("{args} --cluster {}", self.list(count));
+        let args = format!("{args} --tls {KEY} --cluster {}", self.list(count));
         wait_until(&args, || self.run(&args).code == Some(0));
     }
 
@@ -196,6 +201,53 @@ fn axum_cluster_behind_nginx_loses_and_doubles_no_command() {
 #[test]
 fn tonic_cluster_loses_and_doubles_no_command() {
     survives_its_life(Site::new(env!("CARGO_BIN_EXE_tonic-counter"), "", &[]));
+}
+
+/// Starts a cluster of one node, and waits until it answers.
+fn single_node() -> Site {
+    let mut site = Site::new(AXUM, "/raft", &[]);
+    site.nodes.test_dir().create_data(1);
+    site.nodes.members = site.list(1);
+    site.nodes.restart_with(1, &["--listen", &site.ports[0]]);
+    assert_eq!(site.count_at(1), 0);
+    site
+}
+
+#[test]
+fn raft_route_refuses_a_client_without_the_key() {
+    let site = single_node();
+    site.run("key other.key").ok();
+    site.run("backup --id 1 --to backup").fails_last(2, &["requires TLS"]);
+    site.run("backup --id 1 --to backup --tls other.key").fails_last(2, &["certificate"]);
+    site.run(&format!("backup --id 1 --to backup --tls {KEY}")).ok();
+}
+
+#[test]
+fn application_routes_refuse_a_web_page() {
+    let site = single_node();
+    let port = &site.ports[0];
+    ask(port, "POST", "/add/first", &[("origin", "http://other.example")], b"").is(403);
+    test_support::http::send(port, head("other.example", "GET /count").as_bytes()).is(403);
+    assert_eq!(site.count_at(1), 0);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn application_routes_refuse_another_user() {
+    use std::os::unix::process::CommandExt;
+
+    const NOBODY: u32 = 65534;
+    let site = single_node();
+    for (method, path) in [("POST", "add/first"), ("GET", "count")] {
+        let url = format!("http://{}/{path}", site.ports[0]);
+        let mut curl = Command::new("curl");
+        curl.args(["-qsi", "--noproxy", "*", "-X", method, &url]).uid(NOBODY);
+        let Ok(output) = curl.output() else {
+            return test_support::skip("curl, and the right to run it as another user");
+        };
+        assert!(output.stdout.starts_with(b"HTTP/1.1 403"), "{output:?}");
+    }
+    assert_eq!(site.count_at(1), 0);
 }
 
 /// Unlike in [`Load`], no request is repeated.

@@ -8,7 +8,7 @@ use embedding_example::counter::Counter;
 use raft_rsm::host::GroupId;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::testing::streams::StreamsUnderTest;
-use raft_rsm::transport::Streams;
+use raft_rsm::transport::{Streams, Tls};
 use raft_rsm::{Cluster, NodeId, Runtime, block_on};
 use test_cluster::{GROUP, Kind, Site, node_ids};
 
@@ -46,10 +46,16 @@ fn hosts_move_and_restore_a_group(servers: &Servers) {
     let tokio = servers.tokio.handle().clone();
     let streams = (servers.streams)().0;
     let mut site = Site::stopped(Kind::Hosts, 3, |_| Counter::default());
-    site.set_connect_options(move |it| it.tokio(tokio.clone()).streams(streams.clone()));
+    let key = Tls::create_key(site.path("cluster.key")).unwrap();
+    let client_key = key.clone();
+    site.set_connect_options(move |it| {
+        it.tokio(tokio.clone()).streams(streams.clone()).tls(client_key.clone())
+    });
     site.set_list(list.unwrap());
     for (id, (streams, _)) in served {
-        site.start_host(id, |it| it.tokio(servers.tokio.handle().clone()).streams(streams));
+        site.start_host(id, |it| {
+            it.tokio(servers.tokio.handle().clone()).streams(streams).tls(key.clone())
+        });
     }
 
     block_on(site.host_client.create::<Counter>(GROUP, &node_ids(&[1, 2]))).unwrap();
