@@ -1,8 +1,8 @@
 //! Makes the existing files of a starting node private. Releases up to 0.1.6 created them with the modes of
 //! the umask, and a copy or the `fsGroup` of Kubernetes may open them again.
 //!
-//! Only the node's own files change. The data directory itself belongs to the user: it may be the working
-//! directory or a mount point, and may hold other files.
+//! Only the node's own files change, and the data directory, which was empty when the node got it. A user who could
+//! write to that directory could replace the node's files.
 //!
 //! A private folder protects all its contents, whose own modes then matter only if they are moved. So a start
 //! does not read a folder that is private already, and limits its work in the others.
@@ -49,9 +49,11 @@ pub(super) fn protect_node(fs: &dyn FileSystem, dir: &Path, of_storage: &[&str])
     protect(fs, dir, &[of_storage, &OF_ANY_NODE].concat());
 }
 
-/// Makes the files and folders `names` in `dir` private, with their contents. A failure is only logged, because a
-/// healthy node may use files of another owner, or a file system without modes.
+/// Makes `dir` private, and the files and folders `names` in it with their contents. A failure is only logged,
+/// because a healthy node may use files of another owner, or a file system without modes.
 pub(crate) fn protect(fs: &dyn FileSystem, dir: &Path, names: &[&str]) {
+    // The dot leads through a symbolic link. A mount point often belongs to root, so an error is no sign of trouble.
+    let _ = fs.make_private(&dir.join("."));
     let mut first_failure = None;
     for name in names {
         let path = dir.join(name);

@@ -502,7 +502,7 @@ fn files_are_private_when_new_and_after_a_start() {
     let env = Env::new(options, Arc::new(fs::StdFileSystem), runtime);
     open_to_all(dir);
     drop(SharedLog::open(&env).unwrap());
-    assert_eq!(readable_by_others(dir), [""]);
+    assert_eq!(readable_by_others(dir), [""; 0]);
 
     std::fs::create_dir_all(dir.join("groups/7/state")).unwrap();
     for name in ["groups/7/state/table", "notes"] {
@@ -510,5 +510,5 @@ fn files_are_private_when_new_and_after_a_start() {
     }
     open_to_all(dir);
     drop(SharedLog::open(&env).unwrap());
-    assert_eq!(readable_by_others(dir), ["", "notes"]);
+    assert_eq!(readable_by_others(dir), ["notes"]);
 }

@@ -69,7 +69,7 @@ fn start_protects_only_the_files_of_the_node() {
     }
     open_to_all(dir);
     start_node(dir);
-    assert_eq!(readable_by_others(dir), ["", "notes", "storage", "storage/notes"]);
+    assert_eq!(readable_by_others(dir), ["notes", "storage", "storage/notes"]);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn own_storage_is_private_when_new_and_after_a_start() {
     write(&dir, "state/table");
     open_to_all(&dir);
     drop(open(false).unwrap());
-    assert_eq!(readable_by_others(&dir), [""]);
+    assert_eq!(readable_by_others(&dir), [""; 0]);
 
     let file = dir.join("storage/raft.redb");
     open_to_all(&file);

@@ -303,11 +303,14 @@ fn cannot_sign(error: rcgen::Error) -> String {
 }
 
 /// Replaces a file atomically, and reads it back. On Unix, a file with a private key is readable only by its
-/// owner. Certificates and revocation lists are public, and get the default permissions.
+/// owner. Certificates and revocation lists are public, but only the owner can replace them.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
     let write = || {
         let dir = path.parent().unwrap_or(path);
-        fs::create_dir_all(dir)?;
+        let mut folders = fs::DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut folders, 0o755);
+        folders.recursive(true).create(dir)?;
         let mut builder = tempfile::Builder::new();
         #[cfg(unix)]
         if path.extension().is_some_and(|kind| kind == "crt" || kind == "crl") {
