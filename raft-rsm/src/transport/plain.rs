@@ -86,9 +86,9 @@ impl PortAccess {
     }
 }
 
-const GIVE_KEY: &str = "without a key, no data is sent there; give the cluster's key with --tls (RAFT_TLS, \
-                        `ConnectOptions::tls`), or allow plain text with --insecure (RAFT_INSECURE, \
-                        `ConnectOptions::insecure`)";
+const GIVE_KEY: &str = "without a key, no data is sent there; give the cluster's key with --tls (RAFT_TLS, or \
+                        the method `tls` of the options), or allow plain text with --insecure (RAFT_INSECURE, \
+                        `insecure`)";
 
 pub(super) fn is_public(address: &SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()

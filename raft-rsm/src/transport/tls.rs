@@ -42,7 +42,7 @@ use self::connection::{TlsConnection, host_of};
 use self::credentials::Credentials;
 pub use self::errors::TlsError;
 use self::files::{CERTIFICATE, Files, file_of};
-use self::key::AnyHost;
+use self::key::AnyName;
 use self::reload::Reload;
 use self::revocations::Issuers;
 use self::trial::Owner;
@@ -250,7 +250,7 @@ impl Tls {
         let current = self.current();
         let Some(signer) = current.signer.clone() else { return Arc::clone(&current.open_server) };
         let mut config = ServerConfig::clone(&current.open_server);
-        config.cert_resolver = Arc::new(AnyHost { signer, addresses });
+        config.cert_resolver = Arc::new(AnyName { signer, addresses });
         Arc::new(config)
     }
 

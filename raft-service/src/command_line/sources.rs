@@ -232,13 +232,20 @@ fn check(name: &str, arg: &Arg, values: Vec<OsString>) -> Result<Vec<Option<OsSt
             occurrences.push(Some(value));
             continue;
         }
-        match value.to_ascii_lowercase().to_str() {
-            Some("true" | "1" | "yes" | "on") => occurrences.push(None),
-            Some("false" | "0" | "no" | "off") => {}
-            Some(_) | None => return Err(invalid("expected true or false")),
+        if flag_value(&value).ok_or_else(|| invalid("expected true or false"))? {
+            occurrences.push(None);
         }
     }
     Ok(occurrences)
+}
+
+/// Parses the value of a variable or a key for an option that takes no value.
+pub(crate) fn flag_value(value: &OsStr) -> Option<bool> {
+    match value.to_ascii_lowercase().to_str()? {
+        "true" | "1" | "yes" | "on" => Some(true),
+        "false" | "0" | "no" | "off" => Some(false),
+        _ => None,
+    }
 }
 
 fn check_value(arg: &Arg, value: &OsStr) -> Result<(), String> {

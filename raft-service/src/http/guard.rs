@@ -49,7 +49,7 @@ const WARNINGS_MAX: usize = 8;
 /// Decides which clients may send which requests. Without TLS, it decides only who may connect.
 #[derive(Debug)]
 pub(super) struct Guard {
-    access: PortAccess,
+    pub(super) access: PortAccess,
     tls: Option<Tls>,
     own_addresses: Vec<IpAddr>,
     tokens: Tokens,

@@ -112,7 +112,7 @@ impl Connection {
         check: impl FnOnce(&mut dyn Cipher) -> Result<T, Denial>,
     ) -> Result<Option<T>, Denial> {
         if !self.is_tls() && self.tls.as_ref().is_some_and(|tls| !tls.accepts_plain()) {
-            let reason = format!("{REQUIRES_TLS}; connect with its cluster key or a certificate");
+            let reason = format!("{REQUIRES_TLS}; connect with a certificate or a key");
             return Err(Denial::new(Cause::Plain, reason));
         }
         let checked = self.cipher().map(|cipher| check(&mut **lock(cipher))).transpose()?;

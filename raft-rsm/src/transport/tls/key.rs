@@ -92,13 +92,13 @@ impl Signer {
 }
 
 /// Gives an HTTPS client a certificate for the host that it has dialled.
-pub(super) struct AnyHost {
+pub(super) struct AnyName {
     pub(super) signer: Arc<Signer>,
     /// The server's IP addresses. A client that dials an IP address does not tell the server which one.
     pub(super) addresses: Vec<IpAddr>,
 }
 
-impl ResolvesServerCert for AnyHost {
+impl ResolvesServerCert for AnyName {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         // A client dials a loopback address if it comes through a tunnel or a container's published port.
         let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
@@ -110,9 +110,9 @@ impl ResolvesServerCert for AnyHost {
     }
 }
 
-impl fmt::Debug for AnyHost {
+impl fmt::Debug for AnyName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AnyHost").field("addresses", &self.addresses).finish_non_exhaustive()
+        f.debug_struct("AnyName").field("addresses", &self.addresses).finish_non_exhaustive()
     }
 }
 
