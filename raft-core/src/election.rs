@@ -469,11 +469,11 @@ impl Node {
         }
     }
 
-    /// Whether this node may vote. Its latest configuration must contain the node's current
-    /// incarnation, even as a learner (diss. §4.1), or else have voters and lack the node's id. A node
-    /// that knows that it lacks entries is exempt from this condition.
+    /// Whether this node may vote. Its latest configuration must have voters. If that configuration
+    /// contains this node's id, it must also contain the node's current incarnation. A node that
+    /// knows that it lacks entries is exempt from both conditions.
     ///
-    /// A node that fails the condition is about to join as a learner, or has lost its disk, and
+    /// A node that fails these conditions is about to join as a learner, or has lost its disk, and
     /// with it its earlier votes and acknowledgements.
     ///
     /// While a voter is being replaced, the configuration contains two incarnations of it: the old
@@ -488,11 +488,11 @@ impl Node {
             return true;
         }
         let configuration = self.configuration();
-        if configuration.contains(self.options.id) {
-            configuration.every_incarnation().any(|member| self.configurations.is_own(member))
-        } else {
-            !configuration.voters().is_empty()
-        }
+        !configuration.voters().is_empty()
+            && (!configuration.contains(self.options.id)
+                || configuration
+                    .every_incarnation()
+                    .any(|member| self.configurations.is_own(member)))
     }
 
     /// Sends a granted vote once the vote is durable.

@@ -252,10 +252,3 @@ fn leader_with_a_slow_disk_may_hold_many_configurations() {
 fn overloaded_queries_end_within_a_short_request_timeout() {
     subject().run(252_759_961, &Bounds::default(), None).unwrap();
 }
-
-/// Three of seven founders lose their disks, so an election needs all four others. One of these creates its data
-/// directory only after another founder has been replaced, so it cannot rebuild the first configuration.
-#[test]
-fn late_founder_votes_without_the_first_configuration() {
-    subject().run(356_746_039, &Bounds::default(), None).unwrap();
-}

@@ -209,21 +209,6 @@ fn a_wiped_node_that_knows_of_no_members_grants_no_vote() {
     assert_eq!(wiped.sent_to(1), [denied, DENIED]);
 }
 
-/// A founder has created its data directory so late that it cannot learn the first voters any more.
-/// It has forgotten nothing, and the candidate may need its vote (diss. §4.1).
-#[test]
-fn named_learner_without_voters_votes_but_never_campaigns() {
-    let incarnation = Incarnation(30);
-    let own = Member::of_incarnation(NodeId(3), incarnation, "");
-    let disk = Disk { incarnation, ..Disk::empty(Configuration::of_members([], [], [own])) };
-    let mut founder = Replica::start(Options::new(NodeId(3)), disk);
-    founder.tick(100_000);
-    assert_eq!((founder.node.role(), founder.node.term().0), (Role::Follower, 0));
-    founder.receive_in(4, 2, Message::RequestVote { last: id(2, 7), transfer: false });
-    founder.persist_all();
-    assert_eq!(founder.sent_to(2), [GRANTED]);
-}
-
 /// A former fault of this library, found by a random test. The only voter lost its disk, and then
 /// received a snapshot with the first configuration, which names no incarnations. The node
 /// concluded that it was still the only voter, and led in a term that already had a leader.

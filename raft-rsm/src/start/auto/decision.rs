@@ -42,9 +42,16 @@ impl Own<'_> {
     pub(super) fn decide(&self, round: &Round) -> Decision {
         for (cluster, status) in self.running(round) {
             let member = status.configuration.member(self.id);
-            if let Some(own) = member.filter(|it| it.incarnation == Some(self.incarnation)) {
-                let beginning = self.beginning(cluster, &status.configuration, own);
-                return Decision::Join(cluster, beginning);
+            if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
+                // The node may begin its log only with the cluster's first configuration, but `status` could
+                // hold a later, uncommitted configuration. So the node rebuilds the first
+                // configuration from the listed nodes, and checks the result against the cluster id. If the
+                // check fails, the node starts without members, and gets them from the leader.
+                let voters = status.configuration.voters();
+                let first =
+                    self.listed(|id| voters.iter().find(|voter| voter.id == id)?.incarnation);
+                let first = first.filter(|first| founding_id(first) == cluster);
+                return Decision::Join(cluster, first.unwrap_or_default());
             }
         }
         if self.running(round).next().is_some() {
@@ -54,29 +61,6 @@ impl Own<'_> {
             };
         }
         self.first_configuration(round).map_or_else(Decision::Wait, Decision::Found)
-    }
-
-    /// Returns the configuration with which the log begins, if `reported` already names this node as `own`.
-    fn beginning(
-        &self,
-        cluster: ClusterId,
-        reported: &Configuration,
-        own: &Member,
-    ) -> Configuration {
-        // The log may begin only with the cluster's first voters, but `reported` could be a later, uncommitted
-        // configuration. So the node rebuilds the first one from the listed nodes, and checks the result against
-        // the cluster id. If the check fails, the node gets the voters from the leader.
-        let voters = reported.voters();
-        let first = self.listed(|id| voters.iter().find(|voter| voter.id == id)?.incarnation);
-        match first.filter(|first| founding_id(first) == cluster) {
-            Some(first) => first,
-            // Only a founder becomes a voter before it has data. The others may need its vote to elect that
-            // leader, and a node without any members grants none. As a learner, it votes but never campaigns.
-            None if voters.contains(own) || reported.outgoing().contains(own) => {
-                Configuration::of_members([], [], [own.clone()])
-            }
-            None => Configuration::default(),
-        }
     }
 
     /// Finds a leader whose configuration contains this node's id at this node's address. Returns the leader's

@@ -95,25 +95,11 @@ fn named_node_begins_with_the_first_configuration() {
 }
 
 #[test]
-fn late_founder_begins_as_a_learner_without_voters() {
+fn named_node_never_begins_with_a_later_configuration() {
     let id = founding_id(&members(&[10, 20, 30]));
-    let learner = Member::of_incarnation(NodeId(2), Incarnation(20), "h:2");
-    let alone = Configuration::of_members([], [], [learner]);
     for latest in [members(&[10, 20, 31]), members(&[10, 20])] {
         let answers = [running(id, Role::Follower, &latest), empty(2), silent()];
-        assert_eq!(decides(&own(2), answers), Decision::Join(id, alone.clone()));
-    }
-}
-
-/// The node has lost its disk. A vote from it would count for a voter without an incarnation.
-#[test]
-fn named_learner_begins_without_members() {
-    let learner = Member::of_incarnation(NodeId(2), Incarnation(20), "h:2");
-    for incarnation in [Some(Incarnation(21)), None] {
-        let former = Member { incarnation, ..learner.clone() };
-        let latest = Configuration::of_members([former], [], [learner.clone()]);
-        let answers = [running(OURS, Role::Follower, &latest), empty(2), silent()];
-        assert_eq!(decides(&own(2), answers), Decision::Join(OURS, Configuration::default()));
+        assert_eq!(decides(&own(2), answers), Decision::Join(id, Configuration::default()));
     }
 }
 
