@@ -77,6 +77,11 @@ impl Clerk {
             let problem = match self.attempt(shard, request, was_sent).await {
                 Ok(Reply::WrongGroup) => "its shard is moving".to_owned(),
                 Err(refused @ Error::Refused(_)) if !was_sent => return Err(refused),
+                Err(Error::Client(error))
+                    if error.is_tls_refusal() && !was_sent && self.owners.is_empty() =>
+                {
+                    return Err(Error::Refused(error.to_string()));
+                }
                 Err(error) => error.to_string(),
                 Ok(reply) => return Ok(reply),
             };

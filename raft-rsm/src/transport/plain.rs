@@ -57,8 +57,9 @@ impl PortAccess {
         }
         let Some(stranger) = stranger_at(local, peer)? else { return Ok(()) };
         Err(denied(format!(
-            "without a key, this port serves only its own user and root, but the caller is {stranger}; call it as \
-             that user, or give both sides a key from `raftctl key` with --tls, or start the node with --insecure"
+            "this port has no TLS, so it serves only its own user and root, but the caller is {stranger}; call it \
+             as that user, or secure the port with a key from `raftctl key` and --tls, or start the node with \
+             --insecure"
         )))
     }
 

@@ -27,7 +27,7 @@ mod unsupported;
 mod x509;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -237,20 +237,21 @@ impl Tls {
     /// server. Call this method for each connection. The configuration **also accepts clients without a
     /// certificate**.
     ///
-    /// With a cluster key, the server's certificate names the host that the client asks for. If clients dial an IP
-    /// address of a network, use [`Tls::server_config_at`].
+    /// With a cluster key, the server's certificate names the host that the client asks for. For clients that ask for
+    /// none, such as those that dial an IP address, use [`Tls::server_config_at`].
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         self.server_config_at(Vec::new())
     }
 
-    /// Like [`Tls::server_config`]. With a cluster key, the server's certificate also fits these IP addresses.
+    /// Like [`Tls::server_config`]. With a cluster key, the server's certificate also fits these host names and
+    /// IP addresses.
     #[must_use]
-    pub fn server_config_at(&self, addresses: Vec<IpAddr>) -> Arc<ServerConfig> {
+    pub fn server_config_at(&self, hosts: Vec<String>) -> Arc<ServerConfig> {
         let current = self.current();
         let Some(signer) = current.signer.clone() else { return Arc::clone(&current.open_server) };
         let mut config = ServerConfig::clone(&current.open_server);
-        config.cert_resolver = Arc::new(AnyName { signer, addresses });
+        config.cert_resolver = Arc::new(AnyName { signer, hosts });
         Arc::new(config)
     }
 

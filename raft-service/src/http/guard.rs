@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -51,7 +51,7 @@ const WARNINGS_MAX: usize = 8;
 pub(super) struct Guard {
     pub(super) access: PortAccess,
     tls: Option<Tls>,
-    own_addresses: Vec<IpAddr>,
+    own_hosts: Vec<String>,
     tokens: Tokens,
     refused: Mutex<BTreeMap<&'static str, Refusals>>,
 }
@@ -97,7 +97,7 @@ impl Guard {
         Ok(Guard {
             access: options.access(),
             tls,
-            own_addresses: options.own_ip_addresses(),
+            own_hosts: options.own_hosts(),
             tokens,
             refused: Mutex::new(refused.into()),
         })
@@ -134,9 +134,8 @@ impl Guard {
                 ));
             }
         };
-        let dialled = stream.local_addr().ok().map(|local| local.ip().to_canonical());
-        let config =
-            tls.server_config_at(self.own_addresses.iter().copied().chain(dialled).collect());
+        let dialled = stream.local_addr().ok().map(|local| local.ip().to_canonical().to_string());
+        let config = tls.server_config_at(self.own_hosts.iter().cloned().chain(dialled).collect());
         let accepted = TlsAcceptor::from(config).accept(WriteTimeout::new(stream)).await;
         let stream =
             accepted.inspect_err(|error| self.report("handshake", from, &explain(error))).ok()?;

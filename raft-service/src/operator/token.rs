@@ -16,7 +16,8 @@ use crate::output::print_line;
 Example:
   TOKEN=$({program} token --file tokens --role write --name deploy)
   {program} node ... --tls cluster.key --http 127.0.0.1:8101 --http-tokens tokens
-  curl --cacert cluster.key -H \"Authorization: Bearer $TOKEN\" https://127.0.0.1:8101/v1/members
+  sed '/PRIVATE KEY/,/PRIVATE KEY/d' cluster.key > ca.crt    # the public part, for clients
+  curl --cacert ca.crt -H \"Authorization: Bearer $TOKEN\" https://127.0.0.1:8101/v1/members
 
 The command prints the token once. The file gets only its SHA-256 hash. Copy the file to every node: a running node reads \
 it within a second. To revoke a token, delete its line.

@@ -61,6 +61,9 @@ fn commands_work_with_the_key_of_the_host() {
         with_key(line);
     }
     assert_eq!(with_key("get a").text(), "b\n");
+    let refused = run(&host, "get a");
+    refused.fails(2, &["requires TLS"]);
+    assert!(!refused.stderr.contains("may or may not"), "{refused:?}");
 }
 
 #[test]

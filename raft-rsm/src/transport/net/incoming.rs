@@ -199,9 +199,11 @@ fn authorize(
         endpoint.context.report(&denial, connection.peer_address);
         Refusal::Denied.because(denial.reason)
     };
-    check_access(&endpoint.context, connection).map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => deny(Denial::new(Cause::Plain, error.to_string())),
-        _ => Refusal::Busy.because(format!("the node cannot check the caller's user: {error}")),
+    check_access(&endpoint.context, connection).map_err(|error| {
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            return deny(Denial::new(Cause::Plain, error.to_string()));
+        }
+        Refusal::Busy.because(format!("the node cannot check the caller's user: {error}"))
     })?;
     let client = match hello.dialler {
         Dialler::Peer { node, .. } => connection.authenticate_node(node).map(|()| None),

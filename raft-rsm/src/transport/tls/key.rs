@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -94,17 +93,19 @@ impl Signer {
 /// Gives an HTTPS client a certificate for the host that it has dialled.
 pub(super) struct AnyName {
     pub(super) signer: Arc<Signer>,
-    /// The server's IP addresses. A client that dials an IP address does not tell the server which one.
-    pub(super) addresses: Vec<IpAddr>,
+    /// The server's host names and IP addresses. A client that dials an IP address does not tell the server which
+    /// one, and many proxies do not send a name either.
+    pub(super) hosts: Vec<String>,
 }
 
 impl ResolvesServerCert for AnyName {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         // A client dials a loopback address if it comes through a tunnel or a container's published port.
-        let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let fixed = [HOST, "localhost", "127.0.0.1", "::1"];
+        let own = self.hosts.iter().map(String::as_str).filter(|host| host.is_ascii());
         let hosts = match hello.server_name() {
             Some(name) => vec![name.to_owned()],
-            None => self.addresses.iter().chain(&loopback).map(IpAddr::to_string).collect(),
+            None => own.chain(fixed).map(str::to_owned).collect(),
         };
         self.signer.certificate_for(hosts).ok()
     }
@@ -112,7 +113,7 @@ impl ResolvesServerCert for AnyName {
 
 impl fmt::Debug for AnyName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AnyName").field("addresses", &self.addresses).finish_non_exhaustive()
+        f.debug_struct("AnyName").field("hosts", &self.hosts).finish_non_exhaustive()
     }
 }
 
