@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::StatusCode;
 use axum::http::header::{HOST, ORIGIN};
+use axum::http::uri::Authority;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use raft_rsm::host_in;
 use raft_rsm::transport::PortAccess;
 use tokio::net::TcpStream;
 
@@ -22,11 +22,8 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) fn of(socket: &TcpStream) -> Caller {
         let ends = socket.local_addr().ok().zip(socket.peer_addr().ok());
-        let is_own_user = ends.is_some_and(|(local, peer)| {
-            // `check_accepted` assumes a port on loopback, but this port may be open to the other nodes.
-            peer.ip().to_canonical().is_loopback()
-                && PortAccess::OwnUser.check_accepted(local, peer).is_ok()
-        });
+        let is_own_user = ends
+            .is_some_and(|(local, peer)| PortAccess::OwnUser.check_accepted(local, peer).is_ok());
         Caller { is_own_user }
     }
 }
@@ -45,7 +42,10 @@ pub(crate) async fn require_own_user(
 
 /// A web page calls as the user of the browser. It names its origin, or a host name that it has pointed at this machine.
 fn is_from_web_page(request: &Request) -> bool {
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).map(host_in);
-    let is_local = host.is_some_and(|host| host == "localhost" || host.parse::<IpAddr>().is_ok());
+    let named = request.headers().get(HOST).and_then(|it| Authority::try_from(it.as_bytes()).ok());
+    let is_local = named.is_some_and(|named| {
+        let host = named.host().trim_matches(['[', ']']);
+        host == "localhost" || host.parse::<IpAddr>().is_ok()
+    });
     !is_local || request.headers().contains_key(ORIGIN)
 }

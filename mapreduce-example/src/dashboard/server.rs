@@ -1,10 +1,9 @@
 //! Sets up the HTTP server of [`raft_service`] for the live page.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use axum::Router;
-use raft_rsm::host_in;
 use raft_service::Failure;
 use raft_service::NodeSettings;
 use raft_service::http::{self, Options, StartError};
@@ -33,8 +32,8 @@ pub(crate) fn configure(settings: &mut NodeSettings) {
 /// Other host names do not count, because a node may open their port on all interfaces even if they resolve to a
 /// loopback address.
 fn is_loopback(address: &str) -> bool {
-    let host = host_in(address);
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
+    address.starts_with("localhost:")
+        || address.parse().is_ok_and(|at: SocketAddr| at.ip().to_canonical().is_loopback())
 }
 
 /// Tells the user where the page is.

@@ -88,5 +88,6 @@ fn protect_contents(fs: &dyn FileSystem, path: &Path) {
     }
 }
 
-#[cfg(all(test, unix))]
+#[cfg(test)]
+#[cfg(unix)]
 mod tests;

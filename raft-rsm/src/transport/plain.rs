@@ -48,14 +48,18 @@ impl PortAccess {
     /// number of open connections.
     ///
     /// # Errors
-    /// `PermissionDenied` if the peer belongs to another user, or the kernel cannot name its user. The text is meant
-    /// for the peer and for the log. Any other kind means that the peer has left, or that the process has no free
-    /// file descriptor.
+    /// `PermissionDenied` if `local` is no loopback address, the peer belongs to another user, or the kernel cannot
+    /// name its user. The text is meant for the peer and for the log. Any other kind means that the peer has left, or
+    /// that the process has no free file descriptor.
     pub fn check_accepted(self, local: SocketAddr, peer: SocketAddr) -> io::Result<()> {
         if self == PortAccess::Anyone {
             return Ok(());
         }
-        let Some(stranger) = stranger_at(local, peer)? else { return Ok(()) };
+        let stranger = match is_public(&local) {
+            true => Some("on a network".to_owned()),
+            false => stranger_at(local, peer)?,
+        };
+        let Some(stranger) = stranger else { return Ok(()) };
         Err(denied(format!(
             "this port has no TLS, so it serves only its own user and root, but the caller is {stranger}; call it \
              as that user, or secure the port with a key from `raftctl key` and --tls, or start the node with \
@@ -122,4 +126,11 @@ fn is_root() -> bool {
         unix => rustix::process::geteuid().is_root(),
         _ => false,
     }
+}
+
+#[test]
+fn caller_on_a_network_is_not_the_own_user() {
+    let [local, peer] = ["192.0.2.1:1", "192.0.2.2:2"].map(|it| it.parse().unwrap());
+    let error = PortAccess::OwnUser.check_accepted(local, peer).unwrap_err();
+    assert!(error.to_string().contains("the caller is on a network"), "{error}");
 }
