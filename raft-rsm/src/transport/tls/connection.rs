@@ -92,19 +92,29 @@ impl TlsConnection {
             self.outdated_at.get_or_insert(Instant::now() + delay);
         }
         self.credentials = current;
+        self.note_expiry();
+        self.credentials.verify(self.chain(), self.dialled.as_ref())
+    }
+
+    fn note_expiry(&mut self) {
         let now = UnixTime::now().as_secs();
         // Find the earliest expiry in the chain, but skip certificates that have already expired. A chain can
         // be valid although it contains an expired certificate, if the verification does not need that one.
         let ends = self.chain().iter().filter_map(certificate::expires_at_seconds);
         self.expires_at_seconds = ends.filter(|end| *end >= now).min().unwrap_or(now);
-        self.credentials.verify(self.chain(), self.dialled.as_ref())
     }
 
-    /// Verifies the certificate again: rustls skips the verification for a resumed TLS session, and the files
-    /// may have changed during the handshake.
+    /// Verifies the certificate, unless rustls has just done so with the current files. It skips the verification for
+    /// a resumed TLS session.
     fn end_handshake(&mut self) -> Result<(), Denial> {
-        if self.rustls.handshake_kind() == Some(HandshakeKind::Resumed) {
+        let kind = self.rustls.handshake_kind();
+        if kind == Some(HandshakeKind::Resumed) {
             lock(&self.tls.shared.status).resumed += 1;
+        }
+        if kind == Some(HandshakeKind::Full) && Arc::ptr_eq(&self.credentials, &self.tls.current())
+        {
+            self.note_expiry();
+            return Ok(());
         }
         self.verify()
     }
@@ -200,4 +210,16 @@ fn host_is_found_in_addresses_of_tcp_and_of_streams() {
         assert_eq!(host_of(address).unwrap().to_str(), host);
     }
     assert!(host_of("/run/db.socket").is_err());
+}
+
+#[test]
+fn handshake_with_a_node_uses_the_cheap_key_exchange() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = Tls::create_key(dir.path().join("cluster.key")).unwrap();
+    let mut client = TlsConnection::new(tls.clone(), Some("db:1")).unwrap();
+    let mut node = TlsConnection::new(tls, None).unwrap();
+    let hello = client.encrypt(&mut WriteBatch::default()).unwrap();
+    node.decrypt(hello.chunk(), &mut BytesMut::new()).unwrap();
+    let group = node.rustls.negotiated_key_exchange_group().map(|group| group.name());
+    assert_eq!(group, Some(rustls::NamedGroup::X25519));
 }

@@ -9,6 +9,7 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::Ticketer;
+use rustls::crypto::ring::kx_group::X25519;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -93,7 +94,10 @@ impl Credentials {
             server.ticketer = Ticketer::new()?;
             Ok(Arc::new(server))
         };
-        let client = ClientConfig::builder_with_provider(provider.clone())
+        // Every node supports X25519. If the client offered P-384 too, a node would choose that, and the handshake
+        // would take several times as long.
+        let of_client = CryptoProvider { kx_groups: vec![X25519], ..(*provider).clone() };
+        let client = ClientConfig::builder_with_provider(Arc::new(of_client))
             .with_protocol_versions(&[&TLS13])
             .map_err(failed)?
             .with_webpki_verifier(of_servers.clone())
