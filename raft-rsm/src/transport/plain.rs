@@ -10,7 +10,7 @@ mod socket_owner;
 use std::io;
 use std::net::SocketAddr;
 
-/// Who may connect to a TCP port. The library's own ports follow this rule, and a program can apply it to its ports
+/// The rule for the callers of a TCP port. The library's own ports follow it, and a program can apply it to its ports
 /// too.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum PortAccess {
