@@ -18,6 +18,7 @@ fn plain_port_on_a_network_is_refused_at_the_start() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs the address 127.0.0.2")]
 fn key_serves_nodes_witness_commands_and_curl() {
     let mut cluster = Cluster::new(PROGRAM, 3, &["--http", "127.0.0.2:0"]);
     let [key, reader, foreign] =
