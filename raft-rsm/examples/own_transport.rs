@@ -166,8 +166,11 @@ impl Connector for OwnConnector {
         let maybe_sent = |reason: &str| CallError::MaybeSent { to, reason: reason.to_owned() };
         let node = self.hub.nodes().get(&to).cloned();
         let Node { identity, to: queue, gone } = node.ok_or_else(|| not_sent("it is not there"))?;
-        if self.cluster_id().is_some_and(|cluster| cluster != identity.cluster) {
-            return Err(not_sent("it belongs to another cluster"));
+        if let Some(own) = self.cluster_id().filter(|own| *own != identity.cluster) {
+            return Err(not_sent(&format!(
+                "it belongs to cluster {}, not {own}",
+                identity.cluster
+            )));
         }
         let (sender, answer) = oneshot::channel();
         let reply = Reply::new(move |answer| {

@@ -400,16 +400,15 @@ pub trait Connector: Send + Sync + 'static {
     /// The connector must have called `node` before. `None` removes the restriction. A connector
     /// that was created with a cluster id always stays restricted to that cluster.
     ///
-    /// After a disaster recovery, one surviving node has started a new cluster, and nodes of the
-    /// old cluster may return. A client that does not know the id of its cluster must not send
-    /// requests to both clusters. The default implementation does nothing, which suits connectors
-    /// that cannot reach several clusters.
+    /// A client that has no cluster id calls this method once, and never with `None`, because it never changes
+    /// its cluster. The default implementation does nothing, which suits connectors that cannot reach several
+    /// clusters.
     #[doc(alias = "pin_cluster")]
     fn stay_with(&self, _node: Option<NodeId>) {}
 
     /// Returns all known addresses, each with the node that is expected there. Before its first
     /// request, the client passes them to [`Connector::identify`], chooses a cluster from the
-    /// answers, and calls [`Connector::stay_in`].
+    /// answers, and calls [`Connector::stay_in`]. [`Connector::cluster_id`] must then return that cluster.
     ///
     /// If the list is empty, as by default, the client skips this step. Instead it calls
     /// [`Connector::stay_with`] for the first node that carries out a request. A connector that was created

@@ -1,8 +1,9 @@
 //! The choice of the cluster that a client uses.
 //!
-//! **Invariant: the client sends no command or query before it has chosen one cluster.** Addresses get reused,
-//! so a node of another cluster may listen at an address of the client's list. If the client simply used the
-//! first node that answers, it could write its commands into that other cluster.
+//! **Invariant: the client sends no command or query before it has chosen one cluster, and never changes that
+//! choice.** Addresses get reused, so a node of another cluster may listen at an address of the client's list. If
+//! the client simply used the first node that answers, it could write its commands into that other cluster. A
+//! restored cluster counts as another one, because it may lack writes that the client has seen.
 //!
 //! So the client first asks all addresses for their cluster, and then restricts its connector to one cluster.
 //! [`Tally`] holds the rules of this choice. A *plain* address is one without a node id. If the client has
@@ -22,7 +23,6 @@ use raft_core::NodeId;
 use self::tally::Tally;
 use super::ClientError;
 use super::call::ask_once;
-use super::leader_cache::LeaderCache;
 use super::route::{Route, jitter};
 use super::router::{Router, store_members};
 use super::search::REFUSED_FOR_MAX;
@@ -44,9 +44,8 @@ const ASK_MEMBERS_PART: u32 = 10;
 /// which cluster they belong to. Concurrent operations share a round.
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// The clusters that the client has rejected. Updated whenever a round finds several clusters and chooses
-    /// one.
-    foreign: std::sync::Mutex<Vec<ClusterId>>,
+    /// Whether a node has answered a call.
+    has_answer: AtomicBool,
     /// The answers of the latest round, if it chose no cluster. Locked while a round is under way.
     undecided: futures::lock::Mutex<Option<Tally>>,
     /// The number of rounds that have ended.
@@ -55,38 +54,30 @@ pub(super) struct Rounds {
     has_asked_members: AtomicBool,
 }
 
-/// The result of a round: the cluster, or the answers that allow no choice. The cluster is `None`
-/// if the connector does not tell clusters apart.
-type Choice = Result<Option<ClusterId>, Tally>;
+/// The result of a round. The error holds the answers that allow no choice.
+type Choice = Result<(), Tally>;
 
 impl Router {
-    /// Returns the cluster that the client uses. If it has none yet, asks the nodes until their
-    /// answers allow a choice.
+    /// Asks the nodes until the client [is settled](Router::is_settled).
     ///
     /// # Errors
-    /// No cluster was chosen by `ends_at`. No request was sent.
-    pub(super) async fn cluster(
-        &self,
-        ends_at: Duration,
-    ) -> Result<Option<ClusterId>, ClientError> {
-        if let Some(cluster) = self.settled() {
-            return Ok(cluster);
+    /// The answers have allowed no choice by `ends_at`. No request was sent.
+    pub(super) async fn settle(&self, ends_at: Duration) -> Result<(), ClientError> {
+        if self.is_settled() {
+            return Ok(());
         }
         // The future is boxed, because a choice is rare, and its state would otherwise enlarge the future of
         // every operation.
         Box::pin(self.choose(ends_at)).await
     }
 
-    async fn choose(&self, ends_at: Duration) -> Result<Option<ClusterId>, ClientError> {
+    async fn choose(&self, ends_at: Duration) -> Result<(), ClientError> {
         let mut route = Route::new(&self.options);
         let mut seen = self.rounds.ended.load(Ordering::Relaxed);
         let mut refused_since = None;
         let mut reason = None;
         loop {
-            let tally = match self.shared_round(&mut seen, ends_at).await {
-                Ok(cluster) => return Ok(cluster),
-                Err(tally) => tally,
-            };
+            let Err(tally) = self.shared_round(&mut seen, ends_at).await else { return Ok(()) };
             self.check_runtime().await?;
             let now = self.runtime.now();
             // If the deadline has cut this round short, its answers are incomplete. So the client keeps the
@@ -168,31 +159,28 @@ impl Router {
         timeout: Duration,
     ) -> Result<Duration, ClientError> {
         yield_if_ended(&*self.runtime).await;
-        if self.settled().is_some() {
+        if self.is_settled() {
             return Ok(timeout);
         }
         let ends_at = self.runtime.now().saturating_add(timeout);
         let mut seen = self.rounds.ended.load(Ordering::Relaxed);
         match Box::pin(self.shared_round(&mut seen, ends_at)).await {
-            Ok(_) => Ok(ends_at.saturating_sub(self.runtime.now())),
+            Ok(()) => Ok(ends_at.saturating_sub(self.runtime.now())),
             Err(tally) => Err(ClientError::Unavailable { reason: tally.problem(node) }),
         }
     }
 
-    /// Returns `None` if the client must ask the nodes for their cluster. Otherwise returns the client's
-    /// cluster id, or `Some(None)` if the connector does not tell clusters apart.
-    pub(super) fn settled(&self) -> Option<Option<ClusterId>> {
-        let cluster = self.connector.cluster_id();
-        let is_sure = cluster.is_some() && lock(&self.cache).recheck.is_none();
+    /// Returns whether the client may send requests without asking the nodes for their cluster first.
+    pub(super) fn is_settled(&self) -> bool {
+        let is_sure = self.connector.cluster_id().is_some() && !lock(&self.cache).must_identify;
         if self.has_plain_addresses {
-            let has_asked = self.rounds.has_asked_members.load(Ordering::Acquire);
-            return (is_sure && has_asked).then_some(cluster);
+            return is_sure && self.rounds.has_asked_members.load(Ordering::Acquire);
         }
-        (is_sure || self.connector.addresses_to_compare().is_empty()).then_some(cluster)
+        is_sure || self.connector.addresses_to_compare().is_empty()
     }
 
     fn tally(&self) -> Tally {
-        Tally::new(self.connector.addresses_to_compare())
+        Tally::new(self.connector.addresses_to_compare(), self.connector.cluster_id())
             .with_plain(self.connector.plain_addresses())
     }
 
@@ -204,8 +192,8 @@ impl Router {
         else {
             return Err(self.tally());
         };
-        if let Some(cluster) = self.settled() {
-            return Ok(cluster);
+        if self.is_settled() {
+            return Ok(());
         }
         let ended = self.rounds.ended.load(Ordering::Relaxed);
         let choice = match undecided.take().filter(|_| ended > *seen) {
@@ -223,21 +211,14 @@ impl Router {
 
     /// Asks all addresses once, and restricts the connector if their answers allow a choice.
     async fn round(&self, ends_at: Duration) -> Choice {
-        let current = self.connector.cluster_id();
         let mut tally = self.tally();
-        tally.foreign.clone_from(&lock(&self.rounds.foreign));
-        if let Some(current) = current {
-            tally.continue_with(current, lock(&self.cache).recheck.unwrap_or(0));
-        }
         let Some(chosen) = self.ask(&mut tally, ends_at).await else { return Err(tally) };
         let disagreement = tally.disagreement();
         if let Some(disagreement) = &disagreement {
             tracing::warn!(%chosen, "{disagreement}");
-            let others = tally.clusters().into_iter().filter(|cluster| *cluster != chosen);
-            *lock(&self.rounds.foreign) = others.collect();
         }
         self.rounds.has_asked_members.store(false, Ordering::Release);
-        self.stay_in(chosen, current, disagreement);
+        self.stay_in(chosen, disagreement);
         if self.has_plain_addresses {
             let left = self.time_until(ends_at);
             // An error is ignored. If a node later names a leader that the client does not know, the operation
@@ -245,20 +226,26 @@ impl Router {
             let _ = self.ask_for_members(left.min(self.call_timeout())).await;
             self.rounds.has_asked_members.store(true, Ordering::Release);
         }
-        Ok(Some(chosen))
+        Ok(())
     }
 
-    fn stay_in(&self, chosen: ClusterId, current: Option<ClusterId>, disagreement: Option<String>) {
+    fn stay_in(&self, chosen: ClusterId, disagreement: Option<String>) {
         let mut cache = lock(&self.cache);
-        if let Some(before) = current.filter(|current| *current != chosen) {
-            tracing::warn!(%before, now = %chosen, "the client moves to another cluster");
-            *cache = LeaderCache::default();
-        }
-        cache.recheck = None;
+        cache.must_identify = false;
         cache.last_failure = None;
         cache.disagreement = disagreement;
         drop(cache);
         self.connector.stay_in(chosen);
+    }
+
+    /// Records that `node` has answered. Without a chosen cluster, the first answer restricts the connector.
+    pub(super) fn stay_with(&self, node: NodeId) {
+        let has_answer = &self.rounds.has_answer;
+        let is_first =
+            !has_answer.load(Ordering::Relaxed) && !has_answer.swap(true, Ordering::Relaxed);
+        if is_first && self.connector.cluster_id().is_none() {
+            self.connector.stay_with(Some(node));
+        }
     }
 
     /// Collects answers until they allow the choice of a cluster, or until no further answer is expected.
@@ -322,6 +309,35 @@ impl Router {
     async fn members_of(&self, node: NodeId, wait: Duration) -> Option<Status> {
         self.runtime.sleep(wait / ASK_MEMBERS_PART).await;
         status_of(&*self.connector, node, wait).await
+    }
+}
+
+#[cfg(feature = "hosts")]
+impl super::Client<()> {
+    /// Like [`Connector::call`](crate::transport::Connector::call), but first chooses a cluster. If no address has
+    /// answered that round, the call is still made, because its own error is more precise.
+    pub(crate) fn call_in_one_cluster(
+        &self,
+        to: NodeId,
+        request: bytes::Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<bytes::Bytes, crate::transport::CallError>> {
+        Box::pin(async move {
+            let router = &*self.router;
+            let ends_at = router.runtime.now().saturating_add(timeout);
+            let mut seen = router.rounds.ended.load(Ordering::Relaxed);
+            if !router.is_settled()
+                && let Err(tally) = router.shared_round(&mut seen, ends_at).await
+                && (tally.disagreement().is_some() || router.time_until(ends_at).is_zero())
+            {
+                return Err(crate::transport::CallError::NotSent {
+                    to,
+                    reason: tally.problem(Some(to)),
+                });
+            }
+            let answer = router.connector.call(to, request, router.time_until(ends_at)).await;
+            answer.inspect(|_| router.stay_with(to))
+        })
     }
 }
 

@@ -23,9 +23,7 @@ pub(super) enum RequiredNode {
     /// Any node that is in contact with the leader. An answer does not show that the node leads, so
     /// the client does not remember the node as the leader.
     AnyMember,
-    /// Any node, even one that knows no leader. An answer to such a request does not restrict the client to
-    /// the answering node's cluster (`LeaderCache::stays`), because that node may belong to an old cluster,
-    /// for example after a disaster recovery.
+    /// Any node, even one that knows no leader.
     AnyNode,
 }
 
@@ -48,12 +46,10 @@ pub(super) struct LeaderCache {
     /// The commit index of the node that reported `members`, at the time of that report.
     learned_commit: LogIndex,
     members: Vec<NodeId>,
-    /// Whether the client has restricted the connector to one cluster
-    /// ([`crate::transport::Connector::stay_with`]).
-    pub(super) stays: bool,
-    /// `Some` if the client must ask its nodes again which cluster they belong to. The value is the last
-    /// known number of members.
-    pub(super) recheck: Option<usize>,
+    /// Whether the client keeps its list of members current. Stale queries alone do not need that list.
+    pub(super) follows_members: bool,
+    /// Whether the client must ask its addresses again which nodes listen there.
+    pub(super) must_identify: bool,
     /// If the client last found its addresses in several clusters: a text that lists each address with its
     /// cluster.
     pub(super) disagreement: Option<String>,
@@ -63,8 +59,6 @@ pub(super) struct LeaderCache {
     pub(super) tls_refusal: Option<(Option<NodeId>, String)>,
     /// The result of [`crate::Client::last_failure`].
     pub(super) last_failure: Option<String>,
-    /// The number of members that the client knew before [`LeaderCache::start_over`].
-    members_before: usize,
 }
 
 impl LeaderCache {
@@ -74,13 +68,10 @@ impl LeaderCache {
         }
     }
 
-    /// Forgets the leader and the members, because another cluster may have replaced the known one.
+    /// Forgets the leader and the members, because other nodes may listen at the addresses by now.
     pub(super) fn start_over(&mut self) {
-        let members =
-            if self.members.is_empty() { self.members_before } else { self.members.len() };
         *self = LeaderCache {
-            recheck: Some(members),
-            members_before: members,
+            must_identify: true,
             last_failure: self.last_failure.take(),
             ..LeaderCache::default()
         };

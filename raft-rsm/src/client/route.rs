@@ -22,8 +22,8 @@ pub(super) struct Route {
     /// but the client can ask it for the members.
     responder: Option<NodeId>,
     /// Whether a node has tried to carry out the request, or was too busy to try. A node that only answers
-    /// that it is not the leader does not count. If this is `false` at the deadline, another cluster may have
-    /// replaced the client's cluster. In that case, the next operation chooses its cluster again.
+    /// that it is not the leader does not count. If this is `false` at the deadline, the next operation first
+    /// asks the addresses which nodes listen there.
     pub(super) was_attempted: bool,
     /// The number of pauses so far, which is also the number of finished rounds.
     pauses: u32,

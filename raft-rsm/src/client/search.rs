@@ -17,7 +17,6 @@ use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following};
 use super::router::{AfterMaybe, Plan};
 use super::{Answered, ClientError, ClientOptions};
-use crate::ClusterId;
 
 /// An operation fails without waiting for its deadline if most nodes deny a secure connection for this long,
 /// or if the nodes disagree about their cluster for this long. The time suffices for both sides to read new
@@ -52,8 +51,6 @@ pub(super) struct Search {
     node: NodeId,
     /// The nodes of this round, sorted.
     nodes: Vec<NodeId>,
-    /// The cluster of the latest call, or else of the request's session.
-    cluster: Option<ClusterId>,
     /// Set as soon as a call may have taken effect. It holds the reason why the outcome is unknown.
     maybe: Option<String>,
     /// The nodes that cannot read the request, each with its error.
@@ -79,14 +76,12 @@ impl Search {
         options: &ClientOptions,
         node: NodeId,
         nodes: Vec<NodeId>,
-        cluster: Option<ClusterId>,
     ) -> Search {
         Search {
             plan,
             route: Route::new(options),
             node,
             nodes,
-            cluster,
             maybe: None,
             incompatible: BTreeMap::new(),
             unreachable: BTreeSet::new(),
@@ -127,17 +122,6 @@ impl Search {
         }
     }
 
-    /// Checks the cluster of the next call. The client may have chosen another cluster meanwhile. A request of a
-    /// session must not go there, and neither must a command that may have taken effect in the previous cluster.
-    pub(super) fn use_cluster(&mut self, chosen: Option<ClusterId>) -> Result<(), ClientError> {
-        let may_have_written = self.maybe.is_some() && self.plan.required == RequiredNode::Leader;
-        if (self.plan.session_of.is_some() || may_have_written) && chosen != self.cluster {
-            return Err(ClientError::SessionExpired);
-        }
-        self.cluster = chosen;
-        Ok(())
-    }
-
     pub(super) fn use_nodes(&mut self, nodes: Vec<NodeId>) {
         if !nodes.contains(&self.node) {
             self.node = following(self.node, &nodes).unwrap_or(self.node);
@@ -160,7 +144,10 @@ impl Search {
             // The node has answered, so its earlier refusal by TLS no longer explains a failure.
             cache.tls_refusal.take_if(|(by, _)| by.is_none_or(|by| by == node));
         }
-        if !matches!(outcome, Outcome::Retry(Obstacle::Denied | Obstacle::Unreachable, _)) {
+        if !matches!(
+            outcome,
+            Outcome::Retry(Obstacle::Denied | Obstacle::Unreachable | Obstacle::OtherCluster, _)
+        ) {
             self.denied = None;
         }
         match outcome {
@@ -258,6 +245,10 @@ impl Search {
                 cache.forget(node, &self.nodes);
                 self.unreachable.insert(node);
                 self.move_on()
+            }
+            Obstacle::OtherCluster => {
+                self.refusal = Some(self.last.clone());
+                self.retry(Obstacle::Unreachable, now, cache)
             }
             Obstacle::Denied => {
                 let (since, by) = self.denied.get_or_insert((now, BTreeSet::new()));

@@ -20,12 +20,12 @@ use super::queue::{Queue, Ticket, Verdict, margin};
 use super::router::{AfterMaybe, Plan, Router};
 use super::throttle::Class;
 use super::{Client, ClientError};
+use crate::StateMachine;
 use crate::codec::protocol::{Kind, SessionCommand};
 use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest};
 use crate::runtime::within;
 use crate::sync::lock;
 use crate::user_types::check::check_request;
-use crate::{ClusterId, StateMachine};
 
 /// A session, which applies each command exactly once. If the outcome cannot be known, the error is
 /// [`ClientError::Maybe`]. Create it with [`Client::session`], or in the process of a node with
@@ -56,8 +56,6 @@ struct Commands {
 #[derive(Default)]
 struct State {
     id: Option<SessionId>,
-    /// The cluster in which the session was opened, if the connector tells clusters apart.
-    cluster: Option<ClusterId>,
     /// The sequence number of the next command.
     next: u64,
     /// The sequence numbers of the commands whose callers still wait for a response.
@@ -100,7 +98,6 @@ impl State {
 struct InFlight<'s> {
     session: &'s Commands,
     id: SessionId,
-    cluster: Option<ClusterId>,
     sequence: u64,
     is_answered: bool,
 }
@@ -200,9 +197,9 @@ impl Commands {
                 None => self.open(ends_at).await?,
             };
             let Some((mut in_flight, request)) = self.begin(id, ends_at).await? else { continue };
-            let request = command.to_request(request).map_err(refused)?;
-            let answer =
-                self.execute(in_flight.cluster, Some(Class::Command), request, ends_at).await;
+            let types = self.router.types.digest_for(Kind::ProposeInSession);
+            let request = command.to_request(request, types).map_err(refused)?;
+            let answer = self.execute(Some(Class::Command), request, ends_at).await;
             in_flight.is_answered = answer.is_ok();
             drop(in_flight);
             match answer {
@@ -216,11 +213,11 @@ impl Commands {
     fn close(&self) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
             // If the session was never opened, its state is empty, so `take` changes nothing.
-            let State { id, cluster, .. } = std::mem::take(&mut *lock(&self.state));
+            let State { id, .. } = std::mem::take(&mut *lock(&self.state));
             let Some(id) = id else { return Ok(()) };
             let request = encode(Kind::CloseSession, &id)?;
             let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
-            match self.execute(cluster, None, request, ends_at).await {
+            match self.execute(None, request, ends_at).await {
                 Ok(_) | Err(ClientError::SessionExpired) => Ok(()),
                 Err(error) => Err(error),
             }
@@ -236,14 +233,12 @@ impl Commands {
                 return Ok(id);
             }
             let request = encode(Kind::OpenSession, &())?;
-            let cluster = self.router.cluster(ends_at).await?;
             // `Maybe` means that the answer was lost. If the request has opened a session, that session does no
             // harm, and expires unused. So it is safe to open another session, and the error is reported as a
             // definite failure.
-            let answer =
-                self.execute(None, None, request, ends_at).await.map_err(without_effect)?;
+            let answer = self.execute(None, request, ends_at).await.map_err(without_effect)?;
             let id = decode(&answer)?;
-            *lock(&self.state) = State { id: Some(id), cluster, ..State::default() };
+            *lock(&self.state) = State { id: Some(id), ..State::default() };
             Ok(id)
         })
     }
@@ -265,13 +260,7 @@ impl Commands {
                     let sequence = state.begin_command();
                     let answered_below = state.answered_below();
                     let request = SessionRequest { session: id, sequence, answered_below };
-                    let in_flight = InFlight {
-                        session: self,
-                        id,
-                        cluster: state.cluster,
-                        sequence,
-                        is_answered: false,
-                    };
+                    let in_flight = InFlight { session: self, id, sequence, is_answered: false };
                     return Ok(Some((in_flight, request)));
                 }
                 Waiting { state: &self.state, ticket: state.waiting.join(ends_at) }
@@ -312,14 +301,13 @@ impl Commands {
 
     async fn execute(
         &self,
-        cluster: Option<ClusterId>,
         class: Option<Class>,
         request: Bytes,
         ends_at: Duration,
     ) -> Result<Bytes, ClientError> {
         let deadline = ends_at.saturating_sub(self.router.runtime.now());
         let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain);
-        let plan = Plan { deadline, session_of: cluster, class, ..plan };
+        let plan = Plan { deadline, class, ..plan };
         Ok(self.router.execute(request, plan).await?.response)
     }
 

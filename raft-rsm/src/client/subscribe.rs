@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::call::{decode, encode_for, without_effect};
+use super::call::{decode, without_effect};
 use super::leader_cache::RequiredNode;
 use super::router::{AfterMaybe, Router};
 use super::{Client, ClientError};
@@ -19,7 +19,7 @@ impl<M: StateMachine> Client<M> {
     #[doc(alias = "watch")]
     pub fn subscribe(&self, query: &M::Query) -> Subscription<M::Answer> {
         let router = Arc::clone(&self.router);
-        let requests = encode_for::<M>(Kind::Subscribe, (), query);
+        let requests = self.encode(Kind::Subscribe, (), query);
         Subscription::new(Arc::clone(&router.runtime), router.options.deadline, move |seen| {
             let router = Arc::clone(&router);
             let requests = requests.clone();

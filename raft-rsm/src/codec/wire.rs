@@ -146,6 +146,9 @@ pub fn read_consistency(request: &[u8]) -> Option<Consistency> {
 /// Decodes a node's answer. Returns `None` if this release of the library cannot read it.
 #[must_use]
 pub fn read_answer(answer: &[u8]) -> Option<Outcome<'_>> {
+    if protocol::read_types_answer(answer).is_some() {
+        return Some(Outcome::Refused);
+    }
     Some(match protocol::decode_response(answer).ok()? {
         Ok((_, body)) => Outcome::Answered(body),
         Err(
@@ -205,7 +208,8 @@ mod tests {
         assert_eq!(read_answer(&answer), Some(Outcome::Maybe));
         assert_eq!((read_request(&[]), read_answer(&[9, 9])), (None, None));
         let session = SessionRequest { session: SessionId(3), sequence: 17, answered_below: 4 };
-        let sent = protocol::SessionCommand::new(1, &5_u8).unwrap().to_request(session).unwrap();
+        let sent =
+            protocol::SessionCommand::new(1, &5_u8).unwrap().to_request(session, None).unwrap();
         let known = Known::InSession(SessionId(3), 17);
         assert_eq!(read_request(&sent), Some(Request::ProposeKnown { known, command: &[5] }));
         let sent = protocol::encode_request(Kind::ProposeOnce, Some(&(b"me".as_slice(), 5u8)));

@@ -41,8 +41,9 @@ pub struct HostClient {
 }
 
 impl ConnectOptions {
-    /// Returns a client for [hosts](crate::host). The address list must include every host, with its id. Set
-    /// [`ConnectOptions::cluster_id`] too, or the client accepts the hosts of any cluster.
+    /// Returns a client for [hosts](crate::host). The address list must include every host, with its id.
+    /// Like a [`Client`], it chooses one cluster, and never changes it. Only a request for the
+    /// [status](HostClient::status) of a host makes no choice.
     #[must_use]
     pub fn connect_hosts(&self) -> HostClient {
         let (connector, runtime, options) = self.parts();
@@ -62,7 +63,8 @@ impl HostClient {
         runtime: Arc<dyn Runtime>,
         options: ClientOptions,
     ) -> HostClient {
-        HostClient::on(Hosts::new(connector), runtime, options)
+        let chooser = Client::new(Arc::clone(&connector), Arc::clone(&runtime), options.clone());
+        HostClient::on(Hosts::new(connector, Some(chooser)), runtime, options)
     }
 
     pub(super) fn on(

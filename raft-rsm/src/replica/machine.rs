@@ -21,11 +21,12 @@ use crate::codec::payload::{
 };
 use crate::codec::protocol::{ProtocolError, RequestVersions};
 use crate::panics::catch;
+use crate::replica::lookup::{Examined, refusal_to_check};
 use crate::user_types::budget::Budget;
 use crate::user_types::check::{Unfit, check};
-use crate::user_types::encode::Encode;
-use crate::user_types::fingerprint::fingerprint;
-use crate::user_types::shape::CommandShapes;
+use crate::user_types::encode::{Compared, Encode};
+use crate::user_types::fingerprint::Fingerprints;
+use crate::user_types::shape::{CommandShapes, MachineShapes};
 use crate::versions::{self, FIRST};
 use crate::{Admission, Authorization, Context, Principal, Restorer, SnapshotView, StateMachine};
 
@@ -65,7 +66,7 @@ impl Value {
         value.downcast().ok().map(|value| *value)
     }
 
-    fn get<T: 'static>(&self) -> Option<&T> {
+    pub(crate) fn get<T: 'static>(&self) -> Option<&T> {
         let value: &dyn Any = &*self.0;
         value.downcast_ref()
     }
@@ -126,9 +127,12 @@ pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
     decode_limited::<C>(version, command, &Budget::for_request(command.len())).map(drop)
 }
 
-/// Returns the fingerprint to store in the command's entry. Only a command with a name needs one.
-pub(crate) fn fingerprint_for(known: Deduplicated<'_>, command: &impl Serialize) -> Option<u32> {
-    matches!(known, Deduplicated::ByName(..)).then(|| fingerprint(command)).flatten()
+/// Returns the fingerprints to store in the command's entry. Only a command with a name needs them.
+pub(crate) fn fingerprints_for(known: Deduplicated<'_>, command: &impl Serialize) -> Fingerprints {
+    match known {
+        Deduplicated::ByName(..) => Fingerprints::of(command),
+        Deduplicated::Not | Deduplicated::InSession(_) => Fingerprints::default(),
+    }
 }
 
 /// A [`StateMachine`] of any type. Each method does the same as the method of [`StateMachine`] with
@@ -152,7 +156,7 @@ pub(crate) trait Machine: Any + Send {
         &mut self,
         context: &Context,
         command: Serialized<'_>,
-        record: &mut dyn FnMut(&dyn Encode),
+        record: &mut dyn FnMut(&dyn Compared),
     ) -> Result<(), Box<PayloadError>>;
     /// `response` is serialized in the format of the state machine version `version`.
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError>;
@@ -231,7 +235,7 @@ impl<M: StateMachine> Machine for M {
         &mut self,
         context: &Context,
         command: Serialized<'_>,
-        record: &mut dyn FnMut(&dyn Encode),
+        record: &mut dyn FnMut(&dyn Compared),
     ) -> Result<(), Box<PayloadError>> {
         let response = StateMachine::apply(self, context, command.decode()?);
         record(&response);
@@ -372,6 +376,8 @@ pub(crate) trait Validator: Any + Send + Sync {
     /// Fails if the machine has a service name that differs from `wanted`.
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection>;
 
+    fn shapes(&self) -> &MachineShapes;
+
     /// Decodes `command`, which is in the format of the state machine version `versions.body`. Returns the
     /// payload for the command's log entry.
     ///
@@ -384,7 +390,7 @@ pub(crate) trait Validator: Any + Send + Sync {
         command: &[u8],
         sender: Sender<'_>,
         known: Deduplicated<'_>,
-    ) -> Result<Draft, Objection>;
+    ) -> Result<Examined, Objection>;
 
     /// Decodes `query`, which is in the format of the state machine version `versions.body`. Also returns the
     /// number of bytes that count toward the limit for queries.
@@ -400,6 +406,7 @@ pub(crate) struct MachineValidator<M: StateMachine> {
     pub(crate) authorization: Authorization<M::Command>,
     /// The version of the machine at this node.
     own: u32,
+    shapes: Arc<MachineShapes>,
 }
 
 impl MachineValidator<()> {
@@ -407,7 +414,13 @@ impl MachineValidator<()> {
     pub(crate) fn closed() -> Arc<MachineValidator<()>> {
         let admission: Admission<()> =
             Arc::new(|()| Err("this handle does not know the state machine".to_owned()));
-        Arc::new(MachineValidator { admission, authorization: ().authorization(), own: FIRST })
+        let shapes = MachineShapes::of::<()>();
+        Arc::new(MachineValidator {
+            admission,
+            authorization: ().authorization(),
+            own: FIRST,
+            shapes,
+        })
     }
 }
 
@@ -415,7 +428,12 @@ impl<M: StateMachine> MachineValidator<M> {
     pub(crate) fn of(machine: &M, own: u32) -> Arc<MachineValidator<M>> {
         let admission = machine.admission();
         let authorization = machine.authorization();
-        Arc::new(MachineValidator { admission, authorization, own })
+        Arc::new(MachineValidator {
+            admission,
+            authorization,
+            own,
+            shapes: MachineShapes::of::<M>(),
+        })
     }
 
     fn read<T: DeserializeOwned>(
@@ -453,25 +471,29 @@ impl<M: StateMachine> Validator for MachineValidator<M> {
         })
     }
 
+    fn shapes(&self) -> &MachineShapes {
+        &self.shapes
+    }
+
     fn admit(
         &self,
         versions: RequestVersions,
         command: &[u8],
         sender: Sender<'_>,
         known: Deduplicated<'_>,
-    ) -> Result<Draft, Objection> {
+    ) -> Result<Examined, Objection> {
         let value = self.read(versions, command, &Budget::for_request(command.len()))?;
         if let Sender::Client(client) = sender {
             let allowed = catch(AUTHORIZATION, || (self.authorization)(client, &value));
             allowed.map_err(Objection::Panicked)?.map_err(Objection::NotAuthorized)?;
         }
         let admitted = catch(ADMISSION, || (self.admission)(&value));
-        admitted.map_err(Objection::Panicked)?.map_err(Objection::NotAdmitted)?;
-        let examine = move || (M::since(&value), fingerprint_for(known, &value));
-        let (since, fingerprint) =
+        let refusal = refusal_to_check(admitted.map_err(Objection::Panicked)?, known).map_err(Objection::NotAdmitted)?;
+        let examine = move || (M::since(&value), fingerprints_for(known, &value));
+        let (since, fingerprints) =
             catch("examining the command", examine).map_err(Objection::Panicked)?;
         let draft = Draft::encoded_command(known, versions.body, command);
-        Ok(draft.since(since).with_fingerprint(fingerprint))
+        Ok(Examined { draft: draft.since(since).with_fingerprints(fingerprints), refusal })
     }
 
     fn decode_query(

@@ -240,8 +240,8 @@ macro_rules! transport_and_connector {
                 Arc::new(Self(Caller::new(nodes.into(), cluster, context)))
             }
 
-            /// Replaces the addresses given at creation. Learned addresses stay. If a client
-            /// has selected a cluster, the selection is removed.
+            /// Replaces the addresses given at creation. Learned addresses stay, and so does the
+            /// cluster that a client has chosen.
             pub fn set_nodes(&self, nodes: Cluster) {
                 self.0.set_nodes(nodes);
             }

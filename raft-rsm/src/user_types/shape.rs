@@ -14,11 +14,13 @@
 //! | [`layout`] | flattens a shape into the values that postcard writes |
 //! | [`moves`] | tells a moved field or variant from a renamed one |
 //! | [`compare`] | classifies the differences between two shapes |
+//! | [`exchange`] | the shapes that a client compares with those of a node |
 //! | [`images`] | records and checks the shapes of an image |
 //! | [`skipped`] | collects the keys that decoding skips within a `SelfDescribing` |
 //! | `text` | prints a shape, for the feature `testing` |
 
 mod compare;
+mod exchange;
 mod graph;
 pub(super) mod images;
 mod layout;
@@ -35,6 +37,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::compare::{Subject, compare};
+pub(crate) use self::exchange::{Exchange, MachineShapes, TypesDigest};
 use self::graph::Shape;
 pub(crate) use self::images::{StateShapes, while_reading, while_writing};
 use self::layout::{Form, Steps};

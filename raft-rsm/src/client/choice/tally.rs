@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raft_core::NodeId;
 
-use crate::client::call::{Obstacle, not_sent};
+use crate::client::call::{NEVER_MOVES, Obstacle, not_sent};
 use crate::transport::IdentifyError;
 use crate::{ClusterId, Identity, Status};
 
@@ -12,11 +12,8 @@ use crate::{ClusterId, Identity, Status};
 #[derive(Clone, Debug)]
 pub(in crate::client) struct Tally {
     asked: Vec<Asked>,
-    /// The cluster that the client has used so far, and its last known number of members.
-    current: Option<(ClusterId, usize)>,
-    /// The clusters that the client has seen and rejected in an earlier round. The client chooses such a
-    /// cluster only if a majority of the addresses belongs to it.
-    pub(super) foreign: Vec<ClusterId>,
+    /// The cluster that the client has chosen earlier. No other cluster can be the result.
+    own: Option<ClusterId>,
 }
 
 #[derive(Clone, Debug)]
@@ -38,13 +35,9 @@ struct NoAnswer {
 }
 
 impl Tally {
-    pub(super) fn new(addresses: Vec<(NodeId, String)>) -> Tally {
+    pub(super) fn new(addresses: Vec<(NodeId, String)>, own: Option<ClusterId>) -> Tally {
         let asked = |(node, address)| Asked::new(Some(node), address);
-        Tally {
-            asked: addresses.into_iter().map(asked).collect(),
-            current: None,
-            foreign: Vec::new(),
-        }
+        Tally { asked: addresses.into_iter().map(asked).collect(), own }
     }
 
     /// Adds plain addresses, which have no node id. Skips those that the tally already has.
@@ -55,11 +48,6 @@ impl Tally {
             }
         }
         self
-    }
-
-    /// Records that the client has used `cluster`, which had this number of `members`.
-    pub(super) fn continue_with(&mut self, cluster: ClusterId, members: usize) {
-        self.current = Some((cluster, members));
     }
 
     pub(super) fn addresses(&self) -> impl Iterator<Item = String> {
@@ -91,15 +79,8 @@ impl Tally {
 
     /// Returns the cluster if the client need not wait for further answers.
     pub(super) fn decided(&self) -> Option<ClusterId> {
-        if let Some((current, members)) = self.current {
-            // The client already has a cluster, so this method never returns a different cluster. The reason
-            // is that foreign nodes may have taken over the listed addresses, while the client's cluster
-            // still runs at other addresses. Only `concluded` can change the cluster, after the members have
-            // had the time to answer.
-            let found = self.found().filter(|identity| identity.cluster == current);
-            let nodes: BTreeSet<NodeId> = found.map(|identity| identity.node).collect();
-            let has_its_members = members > 0 && nodes.len() * 2 > members;
-            return (has_its_members || self.majority() == Some(current)).then_some(current);
+        if let Some(own) = self.own {
+            return self.clusters().contains(&own).then_some(own);
         }
         self.majority().or_else(|| {
             let only = self.only()?;
@@ -110,13 +91,9 @@ impl Tally {
 
     /// Chooses a cluster after the wait for answers has ended and [`Tally::decided`] has found none.
     pub(super) fn concluded(&self) -> Option<ClusterId> {
-        let current = self.current.map(|(current, _)| current);
-        let current = current.filter(|current| self.clusters().contains(current));
-        // Even if all answers name one cluster (`only`), the client does not choose it while a node is busy.
-        // That node may belong to another cluster, and will probably answer in the next round.
-        let is_complete = !self.has_busy_node();
-        let only = self.only().filter(|only| is_complete && !self.foreign.contains(only));
-        self.majority().or(current).or(only)
+        // Even if all answers name one cluster, the client does not choose it while a node is busy. That node
+        // may belong to another cluster, and will probably answer in the next round.
+        self.only().filter(|_| self.own.is_none() && !self.has_busy_node())
     }
 
     pub(super) fn has_busy_node(&self) -> bool {
@@ -126,12 +103,19 @@ impl Tally {
     /// Returns whether further rounds will probably fail too, until an operator corrects the addresses or
     /// the certificates.
     pub(super) fn needs_operator(&self) -> bool {
-        self.clusters().len() > 1 || self.is_majority(self.failures(Obstacle::Denied))
+        let has_conflict = match self.own {
+            Some(own) => self.majority().is_some_and(|most| most != own),
+            None => self.clusters().len() > 1,
+        };
+        has_conflict || self.is_majority(self.failures(Obstacle::Denied))
     }
 
-    /// If the addresses belong to different clusters, returns a text that lists each address with its cluster.
+    /// If an address belongs to another cluster than a second address or the client, returns a text that lists
+    /// each address with its cluster.
     pub(super) fn disagreement(&self) -> Option<String> {
-        if self.clusters().len() < 2 {
+        let mut clusters = self.clusters();
+        clusters.extend(self.own);
+        if clusters.len() < 2 {
             return None;
         }
         let describe = |Asked { address, answer, .. }: &Asked| match answer {
@@ -140,12 +124,14 @@ impl Tally {
             }
             Some(Err(_)) | None => format!("{address} has not answered"),
         };
-        let nodes: Vec<_> = self.asked.iter().map(describe).collect();
-        Some(format!(
-            "the nodes belong to different clusters: {}; correct the list of addresses, or give \
-             the client the id of its cluster",
-            nodes.join(", ")
-        ))
+        let nodes = self.asked.iter().map(describe).collect::<Vec<_>>().join(", ");
+        Some(match self.own {
+            Some(own) => format!("this client uses cluster {own}, but {nodes}; {NEVER_MOVES}"),
+            None => format!(
+                "the nodes belong to different clusters: {nodes}; correct the list of addresses, or give \
+                 the client the id of its cluster"
+            ),
+        })
     }
 
     /// Says why the answers allow no choice: either the nodes belong to different clusters, or answers are
@@ -164,7 +150,7 @@ impl Tally {
         self.asked.iter().filter_map(|asked| asked.answer.as_ref()?.as_ref().ok())
     }
 
-    pub(super) fn clusters(&self) -> BTreeSet<ClusterId> {
+    fn clusters(&self) -> BTreeSet<ClusterId> {
         self.found().map(|identity| identity.cluster).collect()
     }
 

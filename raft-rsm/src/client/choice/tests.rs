@@ -145,10 +145,6 @@ impl Connector for World {
         lock(&self.0).chosen = Some(cluster);
     }
 
-    fn stay_with(&self, _: Option<NodeId>) {
-        lock(&self.0).chosen = None;
-    }
-
     fn cluster_id(&self) -> Option<ClusterId> {
         lock(&self.0).chosen
     }
@@ -265,7 +261,7 @@ fn client_stays_after_deadline_while_its_cluster_answers() {
     assert_eq!(world.propose(&client), Ok(OURS));
     world.set(&[FOREIGN, At::Leaderless(OURS), At::Refusing]);
     world.propose(&client).unwrap_err();
-    assert!(world.propose(&client).unwrap_err().contains("different clusters"));
+    assert!(world.propose(&client).unwrap_err().contains(&format!("node 1 of cluster {OTHER}")));
     world.set(&[FOREIGN, OWN, At::Refusing]);
     assert_eq!(world.propose(&client), Ok(OURS));
 }
@@ -284,25 +280,53 @@ fn client_does_not_move_to_cluster_that_it_saw_as_foreign() {
 
 #[test]
 fn client_stays_with_its_members_despite_outdated_list() {
-    let mut tally = Tally::new((1..=5).map(|id| (NodeId(id), format!("host:{id}"))).collect());
-    tally.continue_with(OURS, 3);
-    for (node, cluster) in (1..).zip([OTHER, OTHER, OTHER, OURS, OURS]) {
-        assert_eq!(tally.decided(), None);
-        let identity = Identity { cluster, node: NodeId(node), incarnation: Incarnation(node) };
-        tally.record(usize::try_from(node).unwrap() - 1, Ok(identity));
-    }
-    assert_eq!(tally.decided(), Some(OURS));
+    let (world, client) = World::new(&[OWN; 3]);
+    assert_eq!(world.propose(&client), Ok(OURS));
+    world.set(&[FOREIGN, FOREIGN, At::Refusing]);
+    world.propose(&client).unwrap_err();
+    world.set(&[FOREIGN, FOREIGN, At::Slow(OURS)]);
+    assert_eq!(world.propose(&client), Ok(OURS));
 }
 
 #[test]
-fn client_follows_recovered_cluster_with_new_session() {
-    let (world, client) = World::new(&[OWN; 3]);
-    let session = client.session();
-    world.run(session.propose(&())).unwrap();
-    world.set(&[At::Refusing, At::Leader(OTHER), At::Silent]);
-    world.run(session.propose(&())).unwrap_err();
-    lock(&world.0).served.clear();
-    world.run(session.propose(&())).unwrap();
-    let served = std::mem::take(&mut lock(&world.0).served);
-    assert_eq!((served.len(), served[0]), (2, (OTHER, Kind::OpenSession)));
+fn no_handle_of_a_client_moves_to_another_cluster() {
+    for replacement in [[FOREIGN; 3], [At::Refusing, FOREIGN, At::Silent]] {
+        let (world, client) = World::new(&[OWN; 3]);
+        let session = client.session();
+        world.run(session.propose(&())).unwrap();
+        world.set(&replacement);
+        lock(&world.0).served.clear();
+        world.run(session.propose(&())).unwrap_err();
+        let update = world.run(client.subscribe(&()).next()).unwrap();
+        let errors = [
+            world.run(session.propose(&())).unwrap_err(),
+            world.run(client.clone().propose(&())).unwrap_err(),
+            world.run(client.query_with(&(), crate::Consistency::Stale)).unwrap_err(),
+            world.run(client.status(NodeId(2))).unwrap_err(),
+            world.run(client.transfer_leadership(None)).unwrap_err(),
+        ];
+        assert!(!errors.iter().any(ClientError::may_take_effect));
+        for text in errors.iter().map(ToString::to_string).chain([update.unwrap_err().to_string()])
+        {
+            assert!(
+                text.contains(&OURS.to_string()) && text.contains(&OTHER.to_string()),
+                "{text}"
+            );
+        }
+        assert_eq!(lock(&world.0).served, []);
+        world.set(&[OWN; 3]);
+        assert_eq!(world.propose(&client), Ok(OURS));
+    }
+}
+
+#[cfg(feature = "hosts")]
+#[test]
+fn call_for_hosts_chooses_the_majority_and_keeps_it() {
+    let (world, client) = World::new(&[FOREIGN, OWN, OWN]);
+    let request = protocol::encode_status_request();
+    let call =
+        |to| world.run(client.call_in_one_cluster(NodeId(to), request.clone(), OTHERS_WAIT_MAX));
+    assert_eq!([1, 2].map(|to| call(to).is_ok()), [false, true]);
+    world.set(&[FOREIGN; 3]);
+    assert!(call(2).is_err());
 }

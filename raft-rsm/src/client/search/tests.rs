@@ -3,15 +3,9 @@ use super::*;
 fn search(after_maybe: AfterMaybe) -> Search {
     let options = ClientOptions::default();
     let ClientOptions { deadline, call_timeout, .. } = options;
-    let plan = Plan {
-        required: RequiredNode::Leader,
-        after_maybe,
-        deadline,
-        call_timeout,
-        session_of: None,
-        class: None,
-    };
-    Search::new(plan, &options, NodeId(1), [1, 2, 3].map(NodeId).into(), None)
+    let plan =
+        Plan { required: RequiredNode::Leader, after_maybe, deadline, call_timeout, class: None };
+    Search::new(plan, &options, NodeId(1), [1, 2, 3].map(NodeId).into())
 }
 
 fn next(search: &mut Search, outcome: Outcome, seconds: u64) -> Result<Step, ClientError> {
@@ -67,12 +61,11 @@ fn lost_call_is_repeated_only_if_the_plan_allows_it() {
 }
 
 #[test]
-fn command_in_doubt_goes_to_no_other_cluster() {
-    let mut search = search(AfterMaybe::SendAgain);
-    assert_eq!(search.use_cluster(Some(ClusterId(1))), Ok(()));
-    next(&mut search, lost(), 0).unwrap();
-    assert_eq!(search.use_cluster(Some(ClusterId(1))), Ok(()));
-    assert!(search.use_cluster(Some(ClusterId(2))).is_err());
+fn error_at_deadline_names_node_of_another_cluster() {
+    let mut search = search(AfterMaybe::GiveUp);
+    next(&mut search, retry(Obstacle::OtherCluster), 0).unwrap();
+    next(&mut search, retry(Obstacle::Unreachable), 0).unwrap();
+    assert!(search.time_out(None).to_string().contains("OtherCluster"));
 }
 
 #[test]

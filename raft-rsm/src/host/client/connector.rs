@@ -13,12 +13,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use raft_core::NodeId;
 
-use crate::ClusterId;
 use crate::codec::protocol::{Failure, encode_response};
 use crate::host::protocol::{self, Answer, Outcome, Request, no_host};
 use crate::host::{GroupError, GroupId, GroupLabel};
 use crate::sync::lock;
 use crate::transport::{CallError, Connector};
+use crate::{Client, ClusterId};
 
 /// The connections to all hosts.
 pub(crate) struct Hosts {
@@ -27,6 +27,8 @@ pub(crate) struct Hosts {
     /// give for these hosts, because a configuration may be older than the list.
     pub(crate) listed: Vec<NodeId>,
     addresses: Mutex<Addresses>,
+    /// Chooses the cluster, for a connector that has no cluster id.
+    chooser: Option<Client<()>>,
 }
 
 #[derive(Default)]
@@ -39,8 +41,22 @@ struct Addresses {
 }
 
 impl Hosts {
-    pub(crate) fn new(connector: Arc<dyn Connector>) -> Arc<Hosts> {
-        Arc::new(Hosts { listed: connector.nodes(), connector, addresses: Mutex::default() })
+    pub(crate) fn new(connector: Arc<dyn Connector>, chooser: Option<Client<()>>) -> Arc<Hosts> {
+        let listed = connector.nodes();
+        Arc::new(Hosts { listed, connector, addresses: Mutex::default(), chooser })
+    }
+
+    /// Calls a host of the client's cluster, which the first call chooses.
+    fn call(
+        &self,
+        to: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        match self.chooser.as_ref().filter(|_| self.connector.cluster_id().is_none()) {
+            Some(chooser) => chooser.call_in_one_cluster(to, request, timeout),
+            None => self.connector.call(to, request, timeout),
+        }
     }
 
     /// Records the address that `host` has reported. Later calls to this host use it.
@@ -73,7 +89,12 @@ impl Hosts {
     }
 
     pub(crate) async fn ask(&self, host: NodeId, request: &Request, timeout: Duration) -> Outcome {
-        let called = self.connector.call(host, protocol::encode(request, &[]), timeout).await;
+        let encoded = protocol::encode(request, &[]);
+        // A status names its cluster. It chooses none, so that an operator can see a host with a wrong id.
+        let called = match matches!(request, Request::Status) {
+            true => self.connector.call(host, encoded, timeout).await,
+            false => self.call(host, encoded, timeout).await,
+        };
         let answer = called.map_err(|error| GroupError::Unavailable(error.to_string()))?;
         let (outcome, _) = protocol::decode(&answer).ok_or_else(|| no_host(host))?;
         outcome
@@ -150,7 +171,7 @@ impl Connector for GroupConnector {
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
         let request = protocol::encode(&Request::Replica(self.group), &request);
-        let answer = self.hosts.connector.call(to, request, deadline).await?;
+        let answer = self.hosts.call(to, request, deadline).await?;
         let Some((Err(error), _)) = protocol::decode::<Outcome>(&answer) else {
             lock(&self.without_replica).clear();
             return Ok(answer);

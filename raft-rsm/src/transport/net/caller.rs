@@ -107,7 +107,7 @@ impl Caller {
 
     pub(crate) fn set_nodes(&self, nodes: Cluster) {
         self.change_addresses(|book| book.give(nodes));
-        self.restrict_to(None);
+        self.restrict_to(self.cluster_id());
     }
 
     pub(crate) fn learn(&self, nodes: &[(NodeId, String)]) {

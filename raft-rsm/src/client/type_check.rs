@@ -1,0 +1,139 @@
+//! Compares the client's types with those of each node.
+//!
+//! **Invariant: a node decodes a request only if the client has checked the types that this node has now.** So
+//! each command and query carries the digest of the types that it expects. A check for each connection would not
+//! do, because a connector may reconnect unnoticed after the node has restarted with another program.
+//!
+//! At first the client expects its own types, so equal programs need no further request. A node with other types
+//! answers with their shapes. Unless these would misread a value, the client sends the request again with that
+//! node's digest, and remembers the digest. It remembers no refusal, so it works again after a rollback.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::NodeId;
+
+use super::ClientError;
+use crate::Runtime;
+use crate::codec::protocol::{self, Kind, TypesAnswer};
+use crate::sync::lock;
+use crate::user_types::shape::{Exchange, MachineShapes, TypesDigest};
+
+/// How long the client sends no digest to a node of a release without this check. Afterwards it tries again,
+/// because the node may have been upgraded.
+const UNCHECKED_FOR: Duration = Duration::from_secs(1);
+
+/// The client forgets all exceptions when it has this many.
+const EXCEPTIONS_MAX: usize = 1024;
+
+pub(super) struct TypeCheck {
+    own: Arc<MachineShapes>,
+    /// The nodes that do not take the client's own digest.
+    exceptions: Mutex<BTreeMap<(NodeId, Exchange), Exception>>,
+    /// Whether `exceptions` has an entry. It saves the lock in the usual case.
+    has_exceptions: AtomicBool,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Exception {
+    /// The node has other types, which fit the client's.
+    Fits(TypesDigest),
+    Unchecked {
+        until: Duration,
+    },
+}
+
+/// What the client does after a node has not looked at a request because of its digest.
+pub(super) enum Finding {
+    SendAgain,
+    Misread(ClientError),
+}
+
+impl TypeCheck {
+    pub(super) fn new(own: Arc<MachineShapes>) -> TypeCheck {
+        TypeCheck { own, exceptions: Mutex::default(), has_exceptions: AtomicBool::new(false) }
+    }
+
+    /// Returns the digest with which the client encodes a request.
+    pub(super) fn digest_for(&self, kind: Kind) -> Option<TypesDigest> {
+        Some(self.own.of_exchange(kind.exchange()?).digest)
+    }
+
+    /// Returns `request` with the digest that `node` takes.
+    pub(super) fn for_node<'r>(
+        &self,
+        node: NodeId,
+        request: &'r Bytes,
+        now: Duration,
+    ) -> Cow<'r, Bytes> {
+        let changed = || {
+            let (exchange, _) = protocol::types_of(request)?;
+            match self.exception(node, exchange)? {
+                Exception::Fits(digest) => protocol::with_types(request, Some(digest)),
+                Exception::Unchecked { until } if now < until => {
+                    protocol::with_types(request, None)
+                }
+                Exception::Unchecked { .. } => {
+                    self.set_exception(node, exchange, None);
+                    None
+                }
+            }
+        };
+        let changed = self.has_exceptions.load(Ordering::Relaxed).then(changed).flatten();
+        changed.map_or(Cow::Borrowed(request), Cow::Owned)
+    }
+
+    /// Returns `None` if the node has accepted the digest, so that `answer` is the answer to `request`.
+    pub(super) fn read(
+        &self,
+        node: NodeId,
+        request: &[u8],
+        answer: &[u8],
+        clock: &dyn Runtime,
+    ) -> Option<Finding> {
+        let answer = protocol::read_types_answer(answer)?;
+        let (exchange, _) = protocol::types_of(request)?;
+        let own = self.own.of_exchange(exchange);
+        let exception = match answer {
+            TypesAnswer::Unsupported => {
+                Some(Exception::Unchecked { until: clock.now().saturating_add(UNCHECKED_FOR) })
+            }
+            TypesAnswer::Other { digest, .. } if digest == own.digest => None,
+            TypesAnswer::Other { digest, shapes } => {
+                let fits = Some(Exception::Fits(digest));
+                if self.exception(node, exchange) != fits
+                    && let Some(misreading) = own.misreading(shapes)
+                {
+                    let reason = format!(
+                        "it has no effect, because node {node} has other types than this client, and \
+                         {misreading}; check the addresses, or give both programs the same types: see docs/types.md"
+                    );
+                    return Some(Finding::Misread(ClientError::Refused { reason }));
+                }
+                fits
+            }
+        };
+        self.set_exception(node, exchange, exception);
+        Some(Finding::SendAgain)
+    }
+
+    fn exception(&self, node: NodeId, exchange: Exchange) -> Option<Exception> {
+        lock(&self.exceptions).get(&(node, exchange)).copied()
+    }
+
+    fn set_exception(&self, node: NodeId, exchange: Exchange, exception: Option<Exception>) {
+        let mut exceptions = lock(&self.exceptions);
+        if exceptions.len() >= EXCEPTIONS_MAX {
+            exceptions.clear();
+        }
+        match exception {
+            Some(exception) => exceptions.insert((node, exchange), exception),
+            None => exceptions.remove(&(node, exchange)),
+        };
+        self.has_exceptions.store(!exceptions.is_empty(), Ordering::Relaxed);
+    }
+}
