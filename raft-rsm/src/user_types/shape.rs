@@ -4,7 +4,8 @@
 //! therefore stores the *shape* of its types: their fields, variants and numbers, as `Deserialize` asks for them.
 //!
 //! **Invariant: only a certain misreading is refused, and in both directions.** A false refusal is an outage.
-//! And if an edit passed but its reversal did not, the previous program could not start again.
+//! And if an edit passed but its reversal did not, the previous program could not start again. The one exception is
+//! a stored value that decoding has in fact skipped: see [`DroppedFields`].
 //!
 //! | file | job |
 //! |---|---|
@@ -41,7 +42,7 @@ pub(crate) use self::exchange::{Exchange, MachineShapes, TypesDigest};
 use self::graph::Shape;
 pub(crate) use self::images::{StateShapes, while_reading, while_writing};
 use self::layout::{Form, Steps};
-pub(crate) use self::skipped::skipped_keys;
+pub(crate) use self::skipped::{DroppedFields, skipped_keys};
 use self::trace::Traceable;
 
 /// The shape of a program's commands in each of its versions. The default is an unknown shape.
@@ -77,6 +78,7 @@ impl CommandShapes {
             all.misread = all.misread.or(found.misread);
             all.other = all.other.or(found.other);
             all.grown = all.grown.or(found.grown);
+            all.dropped.append(found.dropped);
         }
         all.grown.take_if(|_| self.latest_version != stored.latest_version);
         all
@@ -92,6 +94,8 @@ pub(crate) struct Changes {
     pub(crate) other: Option<String>,
     /// The previous program cannot read some new values, although the version has not risen.
     pub(crate) grown: Option<String>,
+    /// All fields whose stored values the new type would skip.
+    pub(crate) dropped: DroppedFields,
 }
 
 impl Changes {

@@ -85,10 +85,16 @@ impl<'s> Comparison<'s> {
                     return;
                 }
             }
-            if let Some(len) = self.first_of_unclear_width(&old, &new) {
-                old.truncate(len);
-                new.truncate(len);
-            }
+        }
+        // Only one program may know some places, and their widths can add up to their number by chance.
+        let unknown = |layout: &Layout<'s>| {
+            layout.values.iter().filter(|it| it.node.kind == Kind::Unknown).count()
+        };
+        let may_be_shifted =
+            old.values.len() != new.values.len() || unknown(&old).abs_diff(unknown(&new)) > 1;
+        if may_be_shifted && let Some(len) = self.first_of_unclear_width(&old, &new) {
+            old.truncate(len);
+            new.truncate(len);
         }
         if self.changes.misread.is_none() {
             let before = Side::new(self.old, &old.labels, old.values.len());
@@ -253,6 +259,12 @@ impl<'s> Comparison<'s> {
         };
         for (at, &part) in old_parts.iter().enumerate() {
             let place = old.place.enter(old.node, part);
+            if old.node.kind == Kind::Group {
+                let is_read = |name: &String| new_parts.iter().any(|it| it.names.contains(name));
+                for name in part.names.iter().filter(|name| !is_read(name)) {
+                    self.changes.dropped.add(name, place);
+                }
+            }
             let read_as = if is_named { namesake(part, &new_parts) } else { Some(new_parts[at]) };
             if let Some(read_as) = read_as {
                 let old = Value { node: self.old.shape.node(part), place };

@@ -14,6 +14,7 @@ use super::Changes;
 use super::compare::{Subject, compare};
 use super::graph::{Kind, Shape};
 use super::layout::{Form, Steps};
+use super::skipped;
 use super::trace::Traceable;
 use crate::sync::OnDrop;
 use crate::versions;
@@ -139,7 +140,8 @@ pub(in crate::user_types) fn read_section(
         return decode(image).map(|_| None);
     };
     let mut image = Measured::new(image);
-    let is_decoded = decode(&mut image)?;
+    let (is_decoded, skipped) = skipped::collect(|| decode(&mut image));
+    let is_decoded = is_decoded?;
     if !is_decoded {
         // The digest must cover the whole section.
         let rest_bytes = longest_bytes.saturating_sub(image.digest.bytes);
@@ -148,7 +150,7 @@ pub(in crate::user_types) fn read_section(
     let shape = state.shape();
     READING.with_borrow_mut(|reading| {
         let Some(reading) = reading else { return Ok(None) };
-        let changes = reading.changes(&image, &shape);
+        let changes = reading.changes(&image, &shape, &skipped);
         if let Some(place) = changes.misread {
             let text = format!("{place}; {}", reading.remedy);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -166,7 +168,13 @@ impl Reading {
     }
 
     /// Several sections may have equal bytes. A type is refused only if it would misread each of them.
-    fn changes(&self, image: &Measured<&mut dyn Read>, shape: &Shape) -> Changes {
+    /// `skipped` has the keys that decoding has skipped.
+    fn changes(
+        &self,
+        image: &Measured<&mut dyn Read>,
+        shape: &Shape,
+        skipped: &[String],
+    ) -> Changes {
         let mut changes = Changes::default();
         if self.read.matching(image.digest).count() >= self.stored.matching(image.digest).count() {
             return changes;
@@ -183,6 +191,7 @@ impl Reading {
             if image.is_all_zeros && !(has_variant(old) && has_variant(new)) {
                 changes.withdraw_refusal();
             }
+            changes.misread = changes.misread.take().or_else(|| changes.dropped.loss(skipped));
             if changes.misread.is_none() {
                 break;
             }

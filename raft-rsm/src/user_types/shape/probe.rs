@@ -7,7 +7,7 @@
 
 use std::any::type_name;
 use std::cell::Cell;
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::mem::discriminant;
 
@@ -39,12 +39,41 @@ const TEXTS: [&str; SAMPLES as usize] = [
     "00000000-0000-4000-8000-000000000000",
 ];
 
+/// The types that get a sample.
+#[derive(Copy, Clone, PartialEq)]
+pub(super) enum Sampled {
+    All,
+    /// Only numbers, `bool`, `char`, `String` and `Vec<u8>`. Another type may panic at a value that its
+    /// `Serialize` never writes, for example if it copies bytes into an array of 32.
+    Primitives,
+}
+
+impl Sampled {
+    fn includes(self, rust_type: &str) -> bool {
+        macro_rules! names {
+            ($($type:ty)*) => { [$(type_name::<$type>()),*] };
+        }
+        let primitives = names!(u8 u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize f32 f64 bool char String Vec<u8>);
+        self == Sampled::All || primitives.contains(&rust_type)
+    }
+}
+
 pub(super) type Names = &'static [&'static str];
 
 /// Ends a probe. It must have no size, because [`Since`](crate::Since) looks for a tracer only then.
-#[derive(Debug, thiserror::Error)]
-#[error("raft-rsm has called `Deserialize` only to find the shape of the type")]
+#[derive(thiserror::Error)]
+#[error(
+    "raft-rsm has called `Deserialize` only to find the shape of the type; let `Deserialize` return this \
+     error, or set NO_RAFT_SHAPES=1, which switches off the checks of types"
+)]
 pub(super) struct Stop;
+
+/// Users see this text if their `Deserialize` unwraps the error.
+impl fmt::Debug for Stop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Display::fmt(self, f)
+    }
+}
 
 impl de::Error for Stop {
     fn custom<T: Display>(_: T) -> Stop {
@@ -122,16 +151,18 @@ pub(super) struct Run<'r> {
     pub(super) call: Cell<Call>,
     /// The calls that have panicked before. They are not repeated, because each panic prints a message.
     panicked: &'r [Call],
+    sampled: Sampled,
     stack_start: usize,
 }
 
 impl<'r> Run<'r> {
-    pub(super) fn new(panicked: &'r [Call]) -> Run<'r> {
+    pub(super) fn new(panicked: &'r [Call], sampled: Sampled) -> Run<'r> {
         Run {
             finding: Cell::new(None),
             requests: Cell::new(0),
             call: Cell::default(),
             panicked,
+            sampled,
             stack_start: stack_position(),
         }
     }
@@ -232,7 +263,9 @@ impl<'r> Probe<'r> {
     fn begin_call(self, rust_type: &'static str) -> Result<Call, Stop> {
         let call = Call { rust_type, is_sample: self.sample().is_some() };
         versions::take_traced_mark();
-        if self.run.panicked.contains(&call) { Err(Stop) } else { Ok(self.run.call.replace(call)) }
+        let may_panic = self.run.panicked.contains(&call)
+            || (call.is_sample && !self.run.sampled.includes(rust_type));
+        if may_panic { Err(Stop) } else { Ok(self.run.call.replace(call)) }
     }
 
     pub(super) fn enter<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Stop> {

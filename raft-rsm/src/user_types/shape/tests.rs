@@ -14,6 +14,7 @@ use serde::de::Error;
 use serde_json::Value;
 
 use super::graph::{Kind, Node, Part};
+use super::probe::Sampled;
 use super::text::shape_of;
 use super::*;
 use crate::versions::{from_bytes_in, read_in, to_bytes_in, write_in};
@@ -204,6 +205,59 @@ fn panicking_type_is_called_once_and_hides_no_sibling() {
     assert_eq!(CALLS.load(Ordering::Relaxed), 1);
 }
 
+/// Returns the shape that a program finds if a panic would end its process.
+fn under_abort<T: DeserializeOwned>() -> CommandShapes {
+    CommandShapes { latest_version: 1, shape: Traceable::of::<T>().trace(Sampled::Primitives) }
+}
+
+#[test]
+fn harmful_edits_are_refused_if_a_panic_aborts() {
+    let edits = [
+        (under_abort::<Phase>(), under_abort::<Reversed>()),
+        (under_abort::<Vec<Sale<Price>>>(), under_abort::<Vec<Swapped<Price>>>()),
+        (under_abort::<(String, u64, Sale)>(), under_abort::<(String, u64, Swapped)>()),
+        (under_abort::<BTreeMap<Vec<u16>, u8>>(), under_abort::<BTreeMap<Vec<u16>, i8>>()),
+    ];
+    for (row, (old, new)) in edits.iter().enumerate() {
+        assert!(both_ways(old, new).iter().all(|it| it.misread.is_some()), "row {row}");
+    }
+}
+
+#[test]
+fn own_type_gets_no_made_up_value_if_a_panic_aborts() {
+    static VALUES: AtomicU32 = AtomicU32::new(0);
+    #[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+    #[serde(from = "String")]
+    struct Trusting;
+    impl From<String> for Trusting {
+        fn from(_: String) -> Trusting {
+            VALUES.fetch_add(1, Ordering::Relaxed);
+            Trusting
+        }
+    }
+    type Pair<T> = (T, u32);
+    type All = Sale<
+        Sale<Pair<Trusting>, Pair<Box<Trusting>>>,
+        Sale<Pair<Vec<Trusting>>, Wrapped<BTreeMap<Trusting, [Trusting; 2]>>>,
+    >;
+    under_abort::<All>();
+    assert_eq!(VALUES.load(Ordering::Relaxed), 0);
+    CommandShapes::of::<All>(1);
+    assert_ne!(VALUES.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn type_fits_itself_in_a_build_with_other_panics() {
+    fn assert_fits<T: DeserializeOwned>() {
+        let changes = both_ways(&under_abort::<T>(), &CommandShapes::of::<T>(1));
+        assert_eq!(changes.map(|it| it.misread), [None, None]);
+    }
+    assert_fits::<(Price, Fee, Sale)>();
+    assert_fits::<Tree<(Duration, IpAddr, [Phase; 3])>>();
+    // The unknown items have two values and none, so the fields between them seem to move.
+    assert_fits::<Sale<Sale<(Price, Tipped), Sale<u8, i32>>, (Price, ())>>();
+}
+
 #[test]
 fn shared_and_recursive_types_have_small_shapes() {
     type Wide<T> = Vec<[Vec<[Vec<[T; 32]>; 32]>; 32]>;
@@ -366,6 +420,40 @@ fn sections_with_equal_bytes_or_written_by_hand_pass() {
         restore::<u32>(&[2]).unwrap();
         restore::<u8>(&[2]).unwrap();
     });
+}
+
+#[test]
+fn image_with_values_of_a_dropped_field_is_refused() {
+    let image = |value: Value| {
+        adopted::<Vec<Wrapped<Tipped>>>(&to_bytes_in(1, &vec![Wrapped::new(value)]).unwrap())
+    };
+    let tipped = image(serde_json::json!({"price": 1, "tip": 2}));
+    let removed = error_of::<Vec<Wrapped<Cheap>>>(&tipped);
+    assert_says(removed.as_deref(), "a stored `Tipped.tip` would be lost");
+    assert_says(removed.as_deref(), "; go back");
+    #[derive(Deserialize)]
+    struct Reworked {
+        price: u32,
+        bonus: Option<u32>,
+        note: Option<String>,
+    }
+    assert_says(error_of::<Vec<Wrapped<Reworked>>>(&tipped).as_deref(), "`Tipped.tip`");
+}
+
+#[test]
+fn dropped_field_or_skipped_key_alone_passes() {
+    #[derive(Deserialize)]
+    struct Optional {
+        price: u32,
+        tip: Option<u32>,
+    }
+    // No type reads the key `total`, as with `skip_deserializing`.
+    let stored = vec![Wrapped::new(serde_json::json!({"price": 1, "total": 2}))];
+    let image = adopted::<Vec<Wrapped<Optional>>>(&to_bytes_in(1, &stored).unwrap());
+    assert_eq!(error_of::<Vec<Wrapped<Optional>>>(&image), None);
+    let (error, skipped) = skipped_keys(|| error_of::<Vec<Wrapped<Cheap>>>(&image));
+    assert_eq!(error, None);
+    assert_says(skipped.as_deref(), r#""total""#);
 }
 
 #[test]

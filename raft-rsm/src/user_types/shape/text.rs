@@ -48,7 +48,7 @@ const ARRAY_ITEMS_MIN: usize = 4;
 /// ```
 ///
 /// The function calls `T::deserialize` with made-up input. It prints `Any` for a type that needs a
-/// self-describing format, and `?` for a place that it cannot reach. Under `panic = "abort"`, the whole type is `?`.
+/// self-describing format, and `?` for a place that it cannot reach.
 #[must_use]
 pub fn shape_of<T: DeserializeOwned>() -> String {
     describe(&Traceable::of::<T>().shape())

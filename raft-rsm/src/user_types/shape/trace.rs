@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use serde::de::DeserializeOwned;
 
 use super::graph::{Kind, Node, Part, Shape};
-use super::probe::{Call, Finding, Key, Probe, Request, Run, SAMPLES, Step};
+use super::probe::{Call, Finding, Key, Probe, Request, Run, SAMPLES, Sampled, Step};
 use crate::sync::lock;
 use crate::versions::{self, FIRST};
 
@@ -20,6 +20,9 @@ const TUPLE_ITEMS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 200;
 const REQUESTS_MAX: usize = 2_000_000;
 const PANICS_MAX: usize = 16;
+
+/// If a panic ends the process, the rest of a tuple stays unknown after its first item that is not primitive.
+const SAMPLED: Sampled = if cfg!(panic = "abort") { Sampled::Primitives } else { Sampled::All };
 
 /// The `Deserialize` of a type, for code that is not generic.
 #[derive(Copy, Clone)]
@@ -30,9 +33,9 @@ impl Traceable {
     pub(in crate::user_types) const UNKNOWN: Traceable = Traceable(|_| ());
 
     pub(in crate::user_types) fn of<T: DeserializeOwned>() -> Traceable {
-        // A `Deserialize` may panic at made-up input, which must not end the process. The library cannot see
-        // whether a panic hook does that, so the operator needs a switch.
-        if cfg!(panic = "abort") || std::env::var_os("NO_RAFT_SHAPES").is_some() {
+        // A `Deserialize` may panic even at the error that ends a probe. The library cannot see that in
+        // advance, so the operator needs a switch in case a panic ends the process.
+        if std::env::var_os("NO_RAFT_SHAPES").is_some() {
             return Traceable::UNKNOWN;
         }
         Traceable(|probe| drop(probe.enter(PhantomData::<T>)))
@@ -46,14 +49,19 @@ impl Traceable {
         if let Some(shape) = lock(&TRACED).get(&address) {
             return Arc::clone(shape);
         }
-        let shape = Arc::new(versions::while_tracing(|| Tracer::trace(self)));
+        let shape = Arc::new(self.trace(SAMPLED));
         lock(&TRACED).insert(address, Arc::clone(&shape));
         shape
+    }
+
+    pub(super) fn trace(self, sampled: Sampled) -> Shape {
+        versions::while_tracing(|| Tracer::trace(self, sampled))
     }
 }
 
 struct Tracer {
     root: Traceable,
+    sampled: Sampled,
     nodes: Vec<Node>,
     /// The node of each type. A type has a second node within a `SelfDescribing`, where it may have another form.
     known: BTreeMap<(Request, bool), u32>,
@@ -65,9 +73,10 @@ struct Tracer {
 }
 
 impl Tracer {
-    fn trace(root: Traceable) -> Shape {
+    fn trace(root: Traceable, sampled: Sampled) -> Shape {
         let mut tracer = Tracer {
             root,
+            sampled,
             nodes: vec![Node::plain(Kind::Group)],
             known: BTreeMap::new(),
             unexplored: VecDeque::new(),
@@ -86,7 +95,7 @@ impl Tracer {
         if self.requests > REQUESTS_MAX || self.panicked.len() >= PANICS_MAX {
             return None;
         }
-        let run = Run::new(&self.panicked);
+        let run = Run::new(&self.panicked, self.sampled);
         let ended = catch_unwind(AssertUnwindSafe(|| (self.root.0)(run.probe(path))));
         self.requests += run.requests.get();
         let finding = run.finding.get();
