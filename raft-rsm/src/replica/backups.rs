@@ -36,6 +36,9 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 /// status does not notify its watchers of each write.
 const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
+const DISK_IS_BEHIND: &str = "its disk is stuck or full, so the backup would lack commands that the cluster has \
+                              answered; back up another node";
+
 type Read = (Chunk, Reply);
 
 /// The parts of a node that a backup task needs.
@@ -134,7 +137,7 @@ impl Backups {
         let for_task = Arc::clone(&runtime);
         let task = async move {
             if within(&*for_task, write_stall_max, durable).await.is_none() {
-                tracing::warn!(%node, "the disk is stuck, so the backup lacks the latest commands; back up another node");
+                return refuse(reply, DISK_IS_BEHIND);
             }
             let opened = Job::Backup.run(&*for_task, move || source()).await;
             match opened {
@@ -207,4 +210,34 @@ fn refuse(reply: Reply, problem: &str) {
 
 fn fail(reply: Reply, failure: Failure) {
     reply.send(protocol::encode_response::<()>(Err(failure)));
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::channel::oneshot;
+    use futures::future::pending;
+
+    use super::*;
+    use crate::block_on;
+    use crate::runtime::ThreadRuntime;
+    use crate::storage::StorageError;
+
+    #[test]
+    fn backup_is_refused_while_answered_commands_are_not_durable() {
+        let mut options = Options::new(NodeId(1));
+        options.core.write_stall_max = Duration::from_millis(1);
+        let source: OpenSource = Arc::new(|| Err(StorageError::Stopped));
+        let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
+        let context = BackupContext {
+            node: NodeId(1),
+            runtime: Arc::clone(&runtime),
+            durable: pending().boxed(),
+            stopped: pending().boxed(),
+        };
+        let (sender, answer) = oneshot::channel();
+        let reply = Reply::new(move |answer| drop(sender.send(answer)));
+        Backups::of_source(Some(source), &options).begin(reply, Some(context));
+        let refusal = Failure::NotAdmitted { problem: DISK_IS_BEHIND.to_owned() };
+        assert_eq!(block_on(answer), Ok(Some(protocol::encode_response::<()>(Err(refusal)))));
+    }
 }
