@@ -23,7 +23,7 @@ use crate::units::days;
 #[command(after_help = named("\
 Examples:
   {program} certs --cluster $CLUSTER --out certs
-  {program} node --id 1 --cluster $CLUSTER --data node1 --init --tls certs/node1
+  {program} node --id 1 --cluster $CLUSTER --data node1 --auto --tls certs/node1
   {program} status --cluster $CLUSTER --tls certs/read
 
   {program} certs --out certs --cluster 4=10.0.0.4:7101    # another node
