@@ -7,6 +7,7 @@
 // | module | job |
 // |---|---|
 // | `options` | `HostOptions` starts a host, unless it is a copy of a running one |
+// | `shapes` | refuses a program that would misread the stored commands |
 // | `server` | passes the requests of clients and the packets of other hosts to the replicas |
 // | `groups` | adds, starts, stops and removes the replicas of this host |
 // | `log` | the log that all replicas share, and the storage of each replica in it |
@@ -29,6 +30,7 @@ mod options;
 mod probe;
 mod protocol;
 mod server;
+mod shapes;
 mod sleep;
 mod status;
 
@@ -117,7 +119,7 @@ impl Host {
     ///
     /// # Errors
     /// The id is already in use on a reachable host, this host lacks the state machine or the disk space, or
-    /// the backup is incomplete or belongs to a different state machine.
+    /// the backup is incomplete, belongs to a different state machine, or has commands that `M` would misread.
     pub async fn restore<M: StateMachine>(
         &self,
         id: GroupId,
@@ -267,12 +269,6 @@ fn check_machine(stored: Option<&str>, machine: &str) -> Result<(), GroupError> 
 
 /// Fails if `options` sets an option that only a single node has.
 fn check_for_host(options: &crate::Options) -> Result<(), &'static str> {
-    if options.accept_change.is_some() {
-        return Err(
-            "a host does not take `accept_change`, because it does not compare its program with the \
-                    previous one; leave the option out",
-        );
-    }
     if options.witness {
         return Err(
             "a host does not take `witness`, because each of its replicas has a state; leave the option out",

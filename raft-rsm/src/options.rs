@@ -158,7 +158,8 @@ pub struct Options {
     /// That start checks nothing, even if the node was outvoted. The node then compares no responses with other nodes
     /// until the value has expired. Afterwards it cannot be outvoted until all voters have agreed once.
     ///
-    /// Hosts, and storages without a data directory, have no such checks, and refuse this option.
+    /// A host compares only the types of its commands, and the option accepts nothing else there. Storages without a
+    /// data directory have no such checks, and refuse this option.
     pub accept_change: Option<u64>,
     /// The greatest version of the state machine that this node offers to the cluster
     /// ([`crate::StateMachine::version`]). Default: `u32::MAX`, which means the version of the

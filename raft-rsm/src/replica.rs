@@ -40,7 +40,7 @@ mod loopback;
 pub(crate) mod machine;
 mod mailbox;
 pub(crate) mod metrics;
-mod program_check;
+pub(crate) mod program_check;
 pub(crate) mod raft;
 mod reach;
 pub(crate) mod read_scope;

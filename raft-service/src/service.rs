@@ -11,14 +11,15 @@ use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use raft_rsm::StateMachine;
 use raft_rsm::host::HostOptions;
+use raft_rsm::storage::Inspection;
 
 use crate::command_line::{matches, named, program};
 use crate::failure::Failure;
 use crate::host::commands::HostCommand;
 use crate::host::process;
 use crate::machine_commands::MachineCommand;
-use crate::operator::DatabaseTools;
 use crate::operator::trial::Machines;
+use crate::operator::{CheckBackup, DatabaseTools};
 use crate::output::print_json_error;
 use crate::stdio::{finish, usage};
 use crate::{Node, NodeArgs, OperatorCommand};
@@ -178,18 +179,23 @@ impl Service {
             Ok(async { node?.run(args).await }.boxed_local())
         };
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
-        Service::of_node(node, group(MachineCommand::run::<M>), M::service_name(), Box::new(tools))
-            .with_machines(Box::new(|| Some(Machines::of_type::<M>(None))))
+        Service::of_node(
+            node,
+            group(MachineCommand::run::<M>),
+            Inspection::check_program::<M>,
+            Box::new(tools),
+        )
+        .with_machines(Box::new(|| Some(Machines::of_type::<M>(None))))
     }
 
     fn of_node(
         node: Group,
         requests: Group,
-        name: Option<&'static str>,
+        check_backup: CheckBackup,
         tools: MakeTools,
     ) -> Service {
         let service = Service::named();
-        let groups = vec![node, requests, service.operator_group(name, tools)];
+        let groups = vec![node, requests, service.operator_group(Some(check_backup), tools)];
         Service {
             about: "A replicated service: server and client",
             example: EXAMPLE,
@@ -198,11 +204,11 @@ impl Service {
         }
     }
 
-    fn operator_group(&self, name: Option<&'static str>, tools: MakeTools) -> Group {
+    fn operator_group(&self, check_backup: Option<CheckBackup>, tools: MakeTools) -> Group {
         let machines = Rc::clone(&self.machines);
         group(async move |command: OperatorCommand| {
             command
-                .of_service(name)
+                .checking(check_backup)
                 .with_machines(|| machines.take()?())
                 .run_with_tools(tools())
                 .await

@@ -11,6 +11,8 @@
 //! Invariant: a refusal changes no stored data, so the previous program can start again. A false refusal is an
 //! outage, so a record is dropped if it may describe other entries than those in the log.
 
+pub(crate) mod commands;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft_core::{LogIndex, Restored};

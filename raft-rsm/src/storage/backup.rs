@@ -29,6 +29,7 @@ use bytes::Buf;
 use raft_core::{LogIndex, Restored, SnapshotMeta};
 
 use self::file_list::Listed;
+use super::baseline::SHAPES;
 use super::data_dir::{
     self, DataDir, GROUP_LABEL, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER,
 };
@@ -170,6 +171,7 @@ impl Source {
                 identity: data_dir::render(&found.owner),
                 marker: found.marker.map(|marker| marker.encode(found.identity.incarnation).into()),
                 files: found.files(has_stub).map(|(path, bytes)| (name(path), bytes)).collect(),
+                shapes: found.shapes_file(),
                 service: found.service,
             };
             return Ok(Source {
@@ -194,6 +196,11 @@ impl Source {
 
     /// Reads a chunk for a remote client. The caller must limit the chunk's length.
     pub(crate) fn read(&self, chunk: Chunk) -> Result<Vec<u8>, StorageError> {
+        if chunk.file == Chunk::SHAPES {
+            let shapes = self.manifest.shapes.iter().flatten();
+            let offset = usize::try_from(chunk.offset).unwrap_or(usize::MAX);
+            return Ok(shapes.skip(offset).take(chunk.bytes).copied().collect());
+        }
         let mut data = vec![0; chunk.bytes];
         self.fill(chunk.file, chunk.offset, &mut data)?;
         Ok(data)
@@ -312,6 +319,9 @@ impl Target {
                 list.push(self.write_short_file(GROUP_LABEL, label.render().as_bytes())?);
             } else if let Some(name) = &manifest.service {
                 list.push(self.write_short_file(SERVICE, service_name::render(name).as_bytes())?);
+            }
+            if let Some(shapes) = &manifest.shapes {
+                list.push(self.write_short_file(SHAPES, shapes)?);
             }
             file_list::write(&**fs, dir, &list)
         })?;

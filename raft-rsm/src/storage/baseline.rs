@@ -6,6 +6,8 @@
 //!
 //! The file holds [`MAGIC`], a [`Baseline`] in postcard, and a little-endian CRC32 of both. [`BaselineFile`] also
 //! writes the file of `service_name.rs`, because a baseline shows when that is safe.
+//!
+//! A backup has the file [`SHAPES`] instead: a baseline with only the shapes. A recovery makes it the baseline.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use raft_core::{EntryId, Incarnation, LogIndex, NodeId};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::data_dir::{IDENTITY, read_identity};
@@ -26,11 +29,14 @@ use crate::with_causes;
 pub(crate) const BASELINE: &str = ".baseline";
 pub(super) const TEMPORARY: &str = ".baseline.new";
 
+/// The file is not hidden, so that a backup can list it.
+pub(crate) const SHAPES: &str = "shapes";
+
 /// The last byte is the version of the format.
 const MAGIC: &[u8] = b"RAFTBAS\x01";
 
 /// A longer file counts as damaged.
-const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+pub(crate) const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Baseline {
@@ -96,19 +102,52 @@ impl Baseline {
         read.ok()
     }
 
-    fn decode(bytes: &[u8]) -> Option<Baseline> {
-        let (content, checksum) = bytes.split_last_chunk()?;
-        if crc32fast::hash(content) != u32::from_le_bytes(*checksum) {
+    /// Returns `None` if the backup `dir` has no intact file [`SHAPES`]. The call blocks.
+    pub(crate) fn of_backup(fs: &dyn FileSystem, dir: &Path) -> Option<Baseline> {
+        Baseline::decode(&read_file(fs, &dir.join(SHAPES), FILE_BYTES_MAX).ok()?)
+    }
+
+    /// Returns the file [`SHAPES`] for a backup of the directory `of`, unless no shape is known.
+    pub(super) fn into_shapes(self, of: Incarnation) -> Option<Vec<u8>> {
+        let shapes = Baseline { commands: self.commands, state: self.state, ..Baseline::default() };
+        if shapes == Baseline::default() {
             return None;
         }
-        postcard::from_bytes(content.strip_prefix(MAGIC)?).ok()
+        Baseline { incarnation: Some(of), ..shapes }.encode().ok()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Baseline> {
+        decode_file(MAGIC, bytes)
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = postcard::to_extend(self, MAGIC.to_vec()).map_err(io::Error::other)?;
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-        Ok(bytes)
+        encode_file(MAGIC, self)
     }
+}
+
+/// Returns `magic`, `content` in postcard, and the CRC32 of both.
+pub(crate) fn encode_file(magic: &[u8], content: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = postcard::to_extend(content, magic.to_vec()).map_err(io::Error::other)?;
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    Ok(bytes)
+}
+
+pub(crate) fn decode_file<T: DeserializeOwned>(magic: &[u8], bytes: &[u8]) -> Option<T> {
+    let (content, checksum) = bytes.split_last_chunk()?;
+    if crc32fast::hash(content) != u32::from_le_bytes(*checksum) {
+        return None;
+    }
+    postcard::from_bytes(content.strip_prefix(magic)?).ok()
+}
+
+/// Makes the shapes of a backup the baseline of the directory that is recovered from it. The caller syncs `dir`.
+pub(super) fn adopt_shapes(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    // An old data directory can have a user's file with this name.
+    if Baseline::of_backup(fs, dir).is_none() {
+        return Ok(());
+    }
+    let path = dir.join(SHAPES);
+    fs.rename(&path, &dir.join(BASELINE)).map_err(StorageError::io("rename", &path))
 }
 
 /// The baseline of a running node. At most one write is in progress, and only the newest content waits for it.
@@ -158,7 +197,10 @@ impl BaselineFile {
         commands: CommandShapes,
         is_new: bool,
     ) -> Result<Option<String>, StorageError> {
-        let stored = service_name::check(&*self.fs, &self.dir, own)?;
+        let stored = match service_name::check(&*self.fs, &self.dir, own) {
+            Err(_) if is_new => service_name::release(&*self.fs, &self.dir).map(|()| None)?,
+            checked => checked?,
+        };
         let Some(own) = own.filter(|_| stored.is_none()) else { return Ok(stored) };
         if is_new {
             self.store_name(own);

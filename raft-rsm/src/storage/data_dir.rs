@@ -15,6 +15,7 @@
 //! snapshots/
 //! state/       the files of a `Database`: see `state_folder.rs`
 //! files        in a backup: the lengths and checksums of its files
+//! shapes       in a backup: the shapes of the user's types: see `baseline.rs`
 //! group        in the backup of a group: its id and its machine
 //! copy-incomplete  while a backup or a restore writes the directory: see `incomplete.rs`
 //! damaged/     during a repair: the log files as they were before it
@@ -28,6 +29,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::advice::{JOIN_AGAIN, is_unsupported, name_file_system};
 use super::append::{self, AppendError};
+use super::baseline::SHAPES;
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
 use super::old_files::{OF_FILE_STORAGE, protect_node};
 use super::service_name::SERVICE;
@@ -413,6 +415,7 @@ pub(super) fn refuse_unknown(
                     FILE_LIST,
                     GROUP_LABEL,
                     SERVICE,
+                    SHAPES,
                 ]
                 .contains(&name.as_str()))
     };
@@ -444,7 +447,7 @@ pub(super) fn lock_new(
     Ok(lock)
 }
 
-pub(super) fn take_lock(fs: &dyn FileSystem, path: &Path) -> Result<Box<dyn Lock>, StorageError> {
+pub(crate) fn take_lock(fs: &dyn FileSystem, path: &Path) -> Result<Box<dyn Lock>, StorageError> {
     let file = path.join(LOCK);
     let lock = fs.lock(&file).map_err(unusable("lock", &file))?;
     lock.ok_or_else(|| StorageError::InUse { path: path.to_owned() })

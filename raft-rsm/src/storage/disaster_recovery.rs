@@ -274,6 +274,7 @@ impl Recovery {
         // old cluster never created.
         self.dir.begin_recovery(self.fs.as_ref(), identity)?;
         file_list::remove(self.fs.as_ref(), &self.dir.path)?;
+        super::baseline::adopt_shapes(self.fs.as_ref(), &self.dir.path)?;
         self.scan.remove_damage(self.fs.as_ref(), self.runtime.as_ref(), &self.dir)?;
         let options = FileStorageOptions::new(&self.dir.path, None, identity.node);
         let env = Env::new(options, Arc::clone(&self.fs), Arc::clone(&self.runtime));

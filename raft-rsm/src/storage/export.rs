@@ -75,7 +75,11 @@ pub(crate) fn export(
             // A failed removal must not hide the first error.
             Err(_) => drop(fs.remove_all(&dir)),
         }
-        if let Some(source) = opened? {
+        if let Some(mut source) = opened? {
+            source.manifest.shapes = original.baseline().and_then(|it| {
+                let of = it.incarnation?;
+                it.into_shapes(of)
+            });
             return Ok(source);
         }
     }

@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 
 use super::StorageError;
-use super::baseline::BASELINE;
+use super::baseline::{BASELINE, SHAPES};
 use super::data_dir::{self, GROUP_LABEL, IDENTITY, STATE};
 use super::fs::{FileSystem, Lock, empty_if_missing};
 use super::service_name::SERVICE;
@@ -53,7 +53,7 @@ pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, Sto
 /// Also removes the files that the new copy may lack, such as a baseline that `rm -r DIR/*` has left. They may
 /// describe another program than the copy's, and the restored node would then refuse the right one.
 pub(super) fn discard_earlier_copy(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    for path in [IDENTITY, BASELINE, GROUP_LABEL, SERVICE].map(|name| dir.join(name)) {
+    for path in [IDENTITY, BASELINE, GROUP_LABEL, SERVICE, SHAPES].map(|name| dir.join(name)) {
         empty_if_missing(fs.remove(&path)).map_err(StorageError::io("remove", &path))?;
     }
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))

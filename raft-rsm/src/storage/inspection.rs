@@ -191,6 +191,19 @@ impl Inspection {
         service_name::compare(&self.dir, self.service.as_deref(), own, self.owner.has_file_list)
     }
 
+    /// Returns the baseline of a data directory, or the shapes of a backup.
+    pub(crate) fn stored_baseline(&self) -> Option<Baseline> {
+        if self.has_file_list {
+            return Baseline::of_backup(&*self.fs, &self.dir);
+        }
+        BaselineFile::new(Arc::clone(&self.fs), self.dir.clone()).read(self.identity.incarnation)
+    }
+
+    /// Returns the file `shapes` for a copy of this directory.
+    pub(super) fn shapes_file(&self) -> Option<Vec<u8>> {
+        self.stored_baseline()?.into_shapes(self.identity.incarnation)
+    }
+
     /// Returns the last entry that the log or the snapshot holds.
     #[must_use]
     pub fn last(&self) -> EntryId {
@@ -247,13 +260,13 @@ impl Original for Inspection {
     }
 
     fn baseline(&self) -> Option<Baseline> {
-        let file = BaselineFile::new(Arc::clone(&self.fs), self.dir.clone());
-        let baseline = file.read(self.identity.incarnation);
-        if baseline.is_none() {
+        let baseline = self.stored_baseline();
+        if baseline.is_none() || self.has_file_list {
+            let types =
+                if baseline.is_none() { ", or a changed type that still decodes" } else { "" };
             tracing::warn!(
-                "this data has no baseline, so the trial does not fail for a changed `apply`, or a changed type that \
-                 still decodes; before an upgrade, compare the checksums of both programs: see \
-                 docs/backups.md#compare-two-programs"
+                "this data has no baseline of responses, so the trial does not fail for a changed `apply`{types}; \
+                 before an upgrade, compare the checksums of both programs: see docs/backups.md#compare-two-programs"
             );
         }
         baseline

@@ -39,7 +39,7 @@ pub(super) use self::dir::FOLDER;
 use self::dir::OwnDir;
 pub(crate) use self::dir::{Found, OWNER};
 use super::backup::Source;
-use super::baseline::BaselineFile;
+use super::baseline::{Baseline, BaselineFile};
 use super::data_dir::Owner;
 use super::export::{self, Original};
 use super::log_state::LogState;
@@ -213,6 +213,11 @@ impl Original for OwnStorage {
 
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
         self.inner.open_snapshot()
+    }
+
+    fn baseline(&self) -> Option<Baseline> {
+        let own = self.identity().incarnation;
+        Some(Baseline { incarnation: Some(own), ..self.baseline_file().read(own)? })
     }
 }
 

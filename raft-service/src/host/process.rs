@@ -24,10 +24,9 @@ use crate::stdio::say;
 /// The node options that a host refuses, each with the reason. The command `host` marks them as hidden, and
 /// hidden options are never taken from the environment or the configuration file. So a host refuses them only
 /// if they are on its command line.
-const ONLY_FOR_NODES: [(&[&str], &str); 6] = [
+const ONLY_FOR_NODES: [(&[&str], &str); 5] = [
     (&["auto", "init", "join", "rejoin"], "each start has the same command"),
     (&["advertise"], "the others reach a host at its address in --cluster"),
-    (&["accept_change"], "it does not compare its program with the previous one"),
     (&["witness"], "each of its replicas has a state"),
     (&["priority"], "hosts share the leaders evenly"),
     (&["idempotency_key_age", "idempotency_keys_max"], "a host takes no commands over HTTP"),

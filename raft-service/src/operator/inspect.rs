@@ -30,7 +30,7 @@ const CHECK_MORE: &str =
     "to test a state in memory, run `inspect --try-restore` with the service's own program";
 const CHECK_DATABASE: &str = "to test the database, restore a backup, and start a node on it";
 
-const NO_BASELINE: &str = "for the groups of hosts, the trial does not fail for a changed `apply`, or a changed type that \
+const NO_BASELINE: &str = "for the groups of hosts, the trial does not fail for a changed `apply`, or a changed state that \
     still decodes; before an upgrade, compare the checksums of both programs: see docs/backups.md#compare-two-programs";
 
 #[derive(Debug, Args)]

@@ -13,6 +13,7 @@ use raft_rsm::storage::{Inspection, Recovered, Recovery, Restore, StorageError};
 use raft_rsm::{Cluster, PlainFiles};
 use tempfile::TempDir;
 
+use super::CheckBackup;
 use super::backup::{DatabaseTools, NO_GROUPS, NO_PLAIN_FILES, bucket_at, convert, staging_beside};
 use super::backup_set::{BackupSet, NO_UNTIL};
 use super::view::in_words;
@@ -105,7 +106,7 @@ pub(super) struct RestoreArgs {
 
 pub(super) async fn restore(
     args: RestoreArgs,
-    service: Option<&str>,
+    check_program: Option<CheckBackup>,
     tools: Option<DatabaseTools>,
 ) -> Result<(), Failure> {
     let RestoreArgs { from, data, members, id, until, json } = args;
@@ -128,7 +129,7 @@ pub(super) async fn restore(
         None => (imported.as_ref().map_or(from.as_path(), TempDir::path), Ok(())),
     };
     let (backup, node) =
-        match fetched.and_then(|()| check_backup(dir, service, until, id, &members)) {
+        match fetched.and_then(|()| check_backup(dir, check_program, until, id, &members)) {
             Ok(checked) => checked,
             Err(failure) => {
                 restore.cancel();
@@ -194,7 +195,7 @@ async fn import(file: &Path, data: &Path, plain: Option<PlainFiles>) -> Result<T
 /// Verifies the backup in `dir`. Returns its contents, and the id of the new node.
 fn check_backup(
     dir: &Path,
-    service: Option<&str>,
+    check_program: Option<CheckBackup>,
     until: Option<u64>,
     id: Option<u64>,
     members: &Cluster,
@@ -203,7 +204,7 @@ fn check_backup(
         return Err(Failure::environment(NO_UNTIL));
     }
     let mut backup = Inspection::of(dir).map_err(Failure::caused)?;
-    backup.check_service(service).map_err(Failure::caused)?;
+    check_program.map_or(Ok(()), |check| check(&backup)).map_err(Failure::caused)?;
     if let Some(damage) = backup.damage.take() {
         return Err(Failure::caused(damage));
     }

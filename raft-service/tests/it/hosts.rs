@@ -493,7 +493,6 @@ fn commands_for_hosts_and_for_nodes_point_to_each_other() {
 fn wrong_options_for_hosts_get_advice() {
     let mut hosts = new_hosts(2);
     hosts.own("host --id 1 --auto").fails(2, "does not take --auto");
-    hosts.own("host --id 1 --accept-change 1").fails(2, "does not take --accept-change");
     hosts.own("host --id 1 --witness").fails(2, "does not take --witness");
     hosts.own("host --id 3").fails(2, "add it as 3=HOST:PORT");
     hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID").fails(2, "a random one");
@@ -508,32 +507,12 @@ fn wrong_options_for_hosts_get_advice() {
 }
 
 #[test]
-fn host_ignores_the_variable_that_accepts_a_change() {
+fn host_takes_the_value_that_accepts_a_change() {
     let mut hosts = new_hosts(1);
+    hosts.start_host(1, "--accept-change 1");
+    hosts.json("group create 1 --machine lengths --on 1");
+    hosts.kill(1);
     hosts.spawn(1, hosts.own("host --id 1").env("RAFT_ACCEPT_CHANGE", "1"));
     ready_line(hosts.node(1));
-    hosts.json("group create 1 --machine lengths --on 1");
-}
-
-#[test]
-fn host_refuses_the_option_that_accepts_a_change() {
-    let mut hosts = new_hosts(1);
-    let mut accepting = host_program(&hosts, "hosts::accepting_host_main", "host --id 1");
-    let create = "group create 1 --machine lengths --on 1";
-    hosts.spawn(1, &mut accepting);
-    ready_line(hosts.node(1));
-    hosts.fails(create, 1, "does not take `accept_change`");
-    hosts.start_host(1, "");
-    hosts.json(create);
-    hosts.kill(1);
-    accepting.fails(2, "does not take `accept_change`");
-}
-
-#[test]
-#[ignore = "other tests run it as a process"]
-fn accepting_host_main() {
-    let service = Service::host(|host| {
-        host.machine(|_| Lengths::<0>(0)).options(|_, options| options.accept_change = Some(1))
-    });
-    exit_after(service);
+    hosts.json("group create 2 --machine lengths --on 1");
 }

@@ -4,4 +4,5 @@ mod ledger;
 mod outvoted;
 mod replays;
 mod services;
+mod shapes;
 mod steps;

@@ -24,6 +24,12 @@ pub(crate) struct Chunk {
     pub(crate) bytes: usize,
 }
 
+impl Chunk {
+    /// The position that stands for [`Manifest::shapes`]. The list of files cannot have them, because an old client
+    /// refuses unknown files. A chunk is shorter than requested at their end, and an old node refuses the position.
+    pub(crate) const SHAPES: usize = u32::MAX as usize;
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Begun {
     /// Identifies the open files in later requests.
@@ -45,4 +51,7 @@ pub(crate) struct Manifest {
     /// The name of the service. It travels in the answer to [`BackupRequest::Service`].
     #[serde(skip)]
     pub(crate) service: Option<String>,
+    /// The bytes of the file `shapes`. They travel in the chunks of [`Chunk::SHAPES`].
+    #[serde(skip)]
+    pub(crate) shapes: Option<Vec<u8>>,
 }

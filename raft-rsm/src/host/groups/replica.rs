@@ -21,6 +21,7 @@ use crate::host::groups::events::{self, Listener, ReplicaEvent};
 use crate::host::groups::record::Stored;
 use crate::host::lanes::Lanes;
 use crate::host::log::SharedLog;
+use crate::host::options::Commands;
 use crate::host::server::routes::Routes;
 use crate::host::sleep::link::HostParts;
 use crate::host::status::details::Concern;
@@ -49,6 +50,7 @@ pub(crate) struct Parts {
     pub(crate) routes: Arc<Routes>,
     pub(crate) hosts: Arc<Hosts>,
     pub(crate) machines: BTreeMap<&'static str, Factory>,
+    pub(crate) commands: Commands,
     pub(crate) options: GroupOptions,
     /// The problems of `options` that the host has warned of.
     pub(crate) warned: Mutex<BTreeSet<&'static str>>,

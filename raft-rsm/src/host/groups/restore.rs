@@ -9,9 +9,13 @@ use super::Groups;
 use super::events::ReplicaEvent;
 use super::record::{Record, Stored};
 use crate::host::{GroupError, GroupId, GroupLabel, check_machine};
+use crate::panics::catch;
+use crate::replica::program_check::Acceptance;
 use crate::runtime::Job;
+use crate::storage::baseline::Baseline;
 use crate::storage::fs::ReadOnly;
 use crate::storage::{Recovery, Restore, StorageError, service_name};
+use crate::user_types::shape::CommandShapes;
 use crate::with_causes;
 
 impl Groups {
@@ -46,9 +50,12 @@ impl Groups {
             let path = backup.clone();
             let stored = self.backup_work(group, move || {
                 let of_group = GroupLabel::read(&*reader, &path)?.map(|label| label.machine);
-                Ok(of_group.or_else(|| service_name::read(&*reader, &path)))
+                let name = of_group.or_else(|| service_name::read(&*reader, &path));
+                Ok((name, Baseline::of_backup(&*reader, &path).unwrap_or_default().commands))
             });
-            check_machine(stored.await.map_err(|error| refused(&error))?.as_deref(), machine)?;
+            let (name, commands) = stored.await.map_err(|error| refused(&error))?;
+            check_machine(name.as_deref(), machine)?;
+            self.check_commands(group, machine, &commands).map_err(GroupError::Refused)?;
             let restored = async {
                 let target = Arc::clone(fs);
                 let to = dir.clone();
@@ -81,6 +88,19 @@ impl Groups {
             self.healing.suspect(group);
             Ok(())
         })
+    }
+
+    /// Fails if `machine` would misread the commands of a backup, which have the shapes `stored`.
+    fn check_commands(
+        &self,
+        group: GroupId,
+        machine: &str,
+        stored: &CommandShapes,
+    ) -> Result<(), String> {
+        let Some(own) = self.parts.commands.get(machine) else { return Ok(()) };
+        let options = catch("the function for the options", || (self.parts.options)(group))?;
+        let now = self.parts.lane(group).wall_time();
+        Acceptance::new(options.accept_change, now).check_backup(&own(), stored)
     }
 
     async fn backup_work<T: Send + 'static>(

@@ -11,8 +11,11 @@ use super::index::{Log, base};
 use super::record::{Change, Sections};
 use super::request::IfFull;
 use super::space::Purpose;
+use crate::host::groups::record::Record;
+use crate::host::shapes;
 use crate::storage::SharedStorage;
 use crate::storage::backup::Source;
+use crate::storage::baseline::{BASELINE, Baseline};
 use crate::storage::data_dir::{IDENTITY, LOCK, LOG, Owner, SYNC_MARKER};
 use crate::storage::export::{Original, STEP_BYTES, export};
 use crate::storage::fs::empty_if_missing;
@@ -43,6 +46,16 @@ impl Original for ReplicaStorage {
 
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
         self.open_image()
+    }
+
+    fn baseline(&self) -> Option<Baseline> {
+        let Record::Replica(stored) = Record::decode(&self.log.label(self.claim.group)?)? else {
+            return None;
+        };
+        let env = &self.log.env;
+        let commands = shapes::commands_of(&*env.fs, &env.options.dir, &stored.machine)?;
+        let incarnation = Some(stored.identity.incarnation);
+        Some(Baseline { incarnation, commands, ..Baseline::default() })
     }
 }
 
@@ -135,7 +148,8 @@ impl ReplicaStorage {
         drop(found);
         // The import is complete, so a failure to remove the backup's leftover files only causes a warning.
         let remove = |name| empty_if_missing(fs.remove(&dir.join(name)));
-        let removed = [IDENTITY, SYNC_MARKER, SERVICE, LOCK].into_iter().try_for_each(remove);
+        let removed =
+            [IDENTITY, SYNC_MARKER, SERVICE, BASELINE, LOCK].into_iter().try_for_each(remove);
         if let Err(error) = removed.and_then(|()| fs.remove_all(&dir.join(LOG))) {
             tracing::warn!(%group, error = with_causes(&error), "cannot remove the log of a restored backup");
         }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use raft_core::{Entry, LogIndex};
 
 use super::ReplicaStorage;
+use crate::storage::baseline::Baseline;
 use crate::storage::data_dir::Owner;
 use crate::storage::export::Original;
 use crate::storage::log_state::LogState;
@@ -88,5 +89,9 @@ impl Original for IntactPart<'_> {
 
     fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
         if self.has_snapshot { self.storage.image() } else { Ok(None) }
+    }
+
+    fn baseline(&self) -> Option<Baseline> {
+        self.storage.baseline()
     }
 }

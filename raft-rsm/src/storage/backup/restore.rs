@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use raft_core::LogIndex;
 
+use super::super::baseline::SHAPES;
 use super::super::data_dir::LOCK;
 use super::super::export::write_copy;
 use super::super::fs::{FileSystem, Lock, ReadOnly, StdFileSystem};
@@ -97,6 +98,9 @@ impl Restore {
         if let Some(name) = &part.backup.service {
             service_name::write(&*fs, &self.dir, name)
                 .map_err(StorageError::io("write", &self.dir))?;
+        }
+        if let Some(shapes) = part.backup.shapes_file() {
+            Target { fs, dir: self.dir.clone(), label: None }.write_short_file(SHAPES, &shapes)?;
         }
         drop(self.lock);
         Recovery::of_part(self.dir, until, part.used_index, runtime)
