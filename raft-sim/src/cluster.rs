@@ -117,7 +117,7 @@ impl NodeSetup {
         NodeSetup {
             options: Options::new(id),
             segment_bytes: 64 * 1024,
-            preallocate_bytes: 4 * 1024,
+            preallocate_bytes: 32 * 1024,
             clock: Clock::TRUE,
             apply_time: Duration::ZERO..Duration::from_micros(100),
             is_spare: false,

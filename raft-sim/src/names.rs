@@ -54,10 +54,9 @@ impl WorkKind {
         match name {
             "apply" => WorkKind::Apply,
             "query" => WorkKind::Query,
-            "baseline" | "load" | "open snapshot" | "open storage" | "remove segments" | "read"
-            | "read snapshot" | "receive snapshot" | "snapshot" | "spare segment" | "write" => {
-                WorkKind::Disk
-            }
+            "baseline" | "load" | "open snapshot" | "open storage" | "pack segments" | "read"
+            | "remove segments" | "read snapshot" | "receive snapshot" | "snapshot"
+            | "spare segment" | "write" => WorkKind::Disk,
             _ => WorkKind::Other,
         }
     }

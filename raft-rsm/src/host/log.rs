@@ -10,6 +10,7 @@
 //!   small snapshot images, follow the list as *pieces*, each with its own checksum.
 //! - A *base* is a section that holds a group's label and the whole state of its log, without the entries.
 //! - Data is *live* while a group still needs it. It is *dead* after it was compacted, replaced or deleted.
+//!   Padding is always dead.
 //! - A *move* copies live data from the oldest segment into a new record, so that the segment can be
 //!   removed.
 //!
@@ -94,6 +95,10 @@ use crate::{Quoted, with_causes};
 /// snapshot or a database.
 const GROUPS: &str = "groups";
 
+/// A segment must hold several records. Otherwise a move could not put the live data of two padded records into one,
+/// and the log would move data for ever without getting shorter.
+const SEGMENT_BYTES_MIN: u64 = 8 * reserve::BLOCK_BYTES;
+
 /// How often the log checks its files and the free disk space.
 const CHECK_EACH: Duration = Duration::from_millis(500);
 
@@ -175,7 +180,8 @@ impl SharedLog {
         let host = &env.options;
         let mut env = env.clone();
         env.options.dir = host.dir.join(SHARED);
-        env.options.segment_bytes = env.options.segment_bytes.clamp(1, BYTES_MAX as u64);
+        env.options.segment_bytes =
+            env.options.segment_bytes.clamp(SEGMENT_BYTES_MIN, BYTES_MAX as u64);
         let dir = Arc::new(match is_new(&host.dir, &env)? {
             true => create(&env)?,
             false => DataDir::open_or_advise(&*env.fs, &env.options.dir, DISK_IS_LOST)?,

@@ -16,6 +16,19 @@
 //! None of these functions syncs a log file. Only [`rewrite`] syncs at all, and its documentation explains
 //! why that is safe.
 //!
+//! # A synced block is never written again
+//!
+//! A disk writes whole blocks of [`BLOCK_BYTES`]. If the power fails meanwhile, some disks destroy the block,
+//! including the bytes that the write did not change. Suppose that a record began in the block in which the
+//! previous one ends. The earlier, acknowledged record could then be lost, and would look like a torn one.
+//!
+//! So each record is padded to end at the end of a block. If a segment ends elsewhere, because an earlier release
+//! has written it, the next record begins a new segment. Truncating a file within a block writes that block too. For
+//! such a change, a log replaces the whole file (`replacement.rs`). Only if the disk has no room for the copy does it
+//! change the file in place, because a node must be able to start on a full disk.
+//!
+//! The sync marker and a host's copies of lists are written in place. A start restores both from the log.
+//!
 //! # Only zeroes follow the last record
 //!
 //! If a write extends a file, the next sync is slow, because it must also commit the journal of the file
@@ -35,18 +48,17 @@
 //!
 //! A last record that looks whole is not always durable. Suppose that its sync failed, and the process was
 //! restarted. The node then reads the record from the page cache, although it is not on the disk, and goes on
-//! to acknowledge it. So unless the record is known to have been synced, a starting node writes it again
-//! ([`write_last_record_again`]), and then syncs the file. Because each attempt writes the record again, this
-//! step is safe to retry even after a failed sync. `reserve::at_start` retries it if the disk is full.
+//! to acknowledge it. So unless the record is known to have been synced, a starting node writes it again. After a
+//! power failure, the same record may well have been acknowledged, so the node writes it into a copy of the segment.
+//! Because each attempt writes the record again, this step is safe to retry even after a failed sync.
+//! `reserve::at_start` retries it if the disk is full.
 //!
 //! The logs differ in the details, so each has its own function for this step:
 //!
 //! - A single node (`Tail::settle`) truncates the file unless only zeroes follow the last whole record.
-//!   It truncates first, and then writes the last whole record again. It accepts only the
-//!   sync marker as proof that this record was synced.
-//! - A host (`Writer::open`) first writes the last whole record again, and then always truncates the file at
-//!   the end of that record. Besides the sync marker, a host also accepts its separate copy of the record's
-//!   header (`host/log/lists.rs`) as proof that the record was synced.
+//!   It accepts only the sync marker as proof that this record was synced.
+//! - A host (`Writer::open`) always truncates a file to which it will append. Besides the sync marker, a host also
+//!   accepts its separate copy of the record's header (`host/log/lists.rs`) as proof that the record was synced.
 
 use std::io;
 use std::ops::Range;
@@ -55,6 +67,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::fs::{self, File, FileSystem};
+use super::reserve::BLOCK_BYTES;
 use super::{FileStorageOptions, StorageError};
 use crate::error::is_full;
 
@@ -186,6 +199,16 @@ pub(crate) fn write_parts_at(
         .map_err(|error| classify(error, StorageError::io("write", path)))
 }
 
+/// Returns whether a write or a truncation at `offset` leaves the blocks with the earlier bytes alone.
+pub(crate) fn begins_block(offset: u64) -> bool {
+    offset.is_multiple_of(BLOCK_BYTES)
+}
+
+/// Returns how many bytes extend a record of `bytes` to whole blocks.
+pub(crate) fn padding_bytes(bytes: usize) -> usize {
+    bytes.next_multiple_of(usize::try_from(BLOCK_BYTES).unwrap_or(1)) - bytes
+}
+
 /// Returns how many zeroes to write after a record that has extended its segment. `record` is the record's
 /// range in the file. Returns `None` if the zeroed space would be shorter than `records_min` such records.
 pub(crate) fn zeroes_after(
@@ -215,7 +238,8 @@ pub(crate) fn write_zeroes<P: AsRef<Path>>(
 }
 
 /// Overwrites the last record with its own bytes at startup. This marks the record's pages as dirty, so the
-/// caller's next sync writes them to the disk even if an earlier sync has failed.
+/// caller's next sync writes them to the disk even if an earlier sync has failed. This is only for a disk that has no
+/// room for a copy of the segment.
 pub(crate) fn write_last_record_again(
     file: &dyn File,
     record: &[u8],

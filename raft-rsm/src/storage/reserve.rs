@@ -22,7 +22,7 @@ use crate::sync::lock;
 
 pub(super) const NAME: &str = "reserve";
 
-/// The usual file system block size, in bytes.
+/// The usual size of a file system's block and of a disk's physical sector, in bytes.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 pub(super) struct Reserve {
@@ -161,9 +161,9 @@ pub(crate) fn open_or_create(
     Ok(file)
 }
 
-/// Returns the full size of the reserve, in bytes.
+/// Returns the full size of the reserve, in bytes. Each write takes at least one block.
 pub(crate) fn reserve_bytes(env: &Env) -> u64 {
-    (env.options.segment_bytes / 16).clamp(1024, 4 * 1024 * 1024)
+    (env.options.segment_bytes / 16).clamp(16 * BLOCK_BYTES, 4 * 1024 * 1024)
 }
 
 /// Shrinks the file by a sixteenth of `reserve_bytes`. Returns `false` if the file was already empty, or
@@ -203,8 +203,11 @@ pub(crate) fn at_start<T>(
     env: &Env,
     mut step: impl FnMut() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
-    let release = || open(env).is_some_and(|file| shorten(&*file, reserve_bytes(env)));
-    let mut is_first_attempt = true;
+    // Each attempt gets more space than the one before. On a copy-on-write file system, the first write of `step`
+    // could otherwise use up each equal share, and the later writes would never fit.
+    let release =
+        |shares: u64| open(env).is_some_and(|file| shorten(&*file, shares * reserve_bytes(env)));
+    let mut attempt = 1;
     loop {
         let error = match step() {
             Err(error) if error.is_full() => error,
@@ -214,11 +217,11 @@ pub(crate) fn at_start<T>(
         // failures, the only unfinished files are those that `step` itself has just created. If their removal
         // counted, the loop would create and remove the same files forever.
         let has_removed_files = remove_unfinished(env);
-        let has_freed_space = (has_removed_files && is_first_attempt) || release();
+        let has_freed_space = (has_removed_files && attempt == 1) || release(attempt);
         if !has_freed_space {
             return Err(error);
         }
-        is_first_attempt = false;
+        attempt += 1;
     }
 }
 

@@ -14,6 +14,7 @@
 //! | `sync_marker.rs` | the file that names the last synced record |
 //! | `spare.rs` | prepares the file of the next segment |
 //! | `removal.rs` | removes old segments |
+//! | `packing.rs` | removes the padding from full segments |
 //! | `positions.rs` | the position of each entry on the disk |
 //! | `reader.rs` | reads entries |
 //! | `replay.rs` | reads the whole log when a node starts, and tells a torn record from damage |
@@ -23,6 +24,7 @@
 
 mod damage;
 mod file_check;
+mod packing;
 mod positions;
 mod reader;
 mod record;
@@ -40,17 +42,19 @@ use std::sync::{Arc, Mutex};
 use raft_core::{EntryId, LogIndex, Write};
 
 use self::file_check::LastRecord;
+use self::positions::Place;
 pub(super) use self::reader::LogReader;
 use self::record::encode_write;
 use self::removal::Removal;
 pub(super) use self::replay::Replay;
-pub(crate) use self::segment::is_temporary;
+pub(crate) use self::segment::{is_temporary, remove_unfinished, temporary_path};
 pub(super) use self::spare::Spare;
 pub(crate) use self::sync_marker::{MarkerFile, SyncMarker};
 use super::append::{self, AppendError};
 use super::data_dir::{LOG, Owner};
 use super::fs::{File, FileSystem};
 use super::log_state::LogState;
+use super::reserve::BLOCK_BYTES;
 use super::{Env, FileStorageOptions, StorageError};
 use crate::identity::Identity;
 use crate::runtime::Runtime;
@@ -67,8 +71,12 @@ const PREALLOCATE_RECORDS_MIN: u64 = 4;
 /// of average size fit into `preallocate_bytes`. The average is taken over the current segment.
 const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
+/// A segment may reach this length through padding, even if `segment_bytes` is lower. Otherwise a small
+/// `segment_bytes` would give each record a file of its own.
+const PADDED_SEGMENT_BYTES_MIN: u64 = 16 * BLOCK_BYTES;
+
 pub(super) struct Wal {
-    pub(super) reader: LogReader,
+    pub(super) reader: Arc<LogReader>,
     pub(super) spare: Arc<Spare>,
     removal: Arc<Removal>,
     env: Env,
@@ -81,8 +89,6 @@ struct Writer {
     file: Arc<dyn File>,
     path: PathBuf,
     last: LastRecord,
-    /// The last record of each earlier segment.
-    closed: Vec<LastRecord>,
     /// The value of `last` at the previous call of [`Wal::check`].
     checked: Option<LastRecord>,
     /// The length of the file, in bytes. The bytes after the last record are zeroes.
@@ -90,7 +96,7 @@ struct Writer {
     appended: Appended,
     next_sequence: u64,
     marker: MarkerFile,
-    /// Whether background threads are used to prepare the next segment and remove old ones.
+    /// Whether background threads are used to prepare the next segment, and to pack and remove old ones.
     has_background_work: bool,
     /// Set while a write runs. The flag stays set if the write fails or panics, and every later write is
     /// refused. So it is safe to ignore the poisoning of the mutex `Wal::writer` after a panic.
@@ -156,19 +162,22 @@ impl Wal {
         let fs = Arc::clone(&env.fs);
         let dir = data_dir.join(LOG);
         let mut replay = replay.map_or_else(|| Replay::read(&*fs, &dir, owner), Ok)?;
-        let reader = LogReader::new(Arc::clone(&fs), dir.clone(), owner.clone(), &mut replay);
+        // The directory is locked, so no other process can replace a segment.
+        replay.padded.clear();
+        let reader =
+            Arc::new(LogReader::new(Arc::clone(&fs), dir.clone(), owner.clone(), &mut replay));
         let marker = replay.last_marker();
-        let Replay { numbers, state, tail, closed, damage, marker: found, .. } = replay;
-        let (None, Some(state), Some(tail), Some(marker)) = (&damage, state, tail, marker) else {
+        let Replay { numbers, state, tail, damage, marker: found, .. } = replay;
+        let (None, Some(state), Some(mut tail), Some(marker)) = (&damage, state, tail, marker)
+        else {
             let overflow = || StorageError::damaged(&dir, 0, "it has too many records");
             return Err(damage.unwrap_or_else(overflow));
         };
-        segment::remove_unfinished(fs.as_ref(), &dir)?;
+        remove_unfinished(fs.as_ref(), &dir)?;
         let last_was_synced = found.is_some_and(|found| found.sequence == marker.sequence);
-        let allocated = tail.settle(last_was_synced)?;
+        let allocated = tail.settle(&*fs, last_was_synced)?;
         let writer = Writer {
             state,
-            closed,
             checked: None,
             last: tail.last,
             file: tail.file,
@@ -199,7 +208,30 @@ impl Wal {
         writer.marker.start_syncs(&self.env.runtime);
         writer.has_background_work = true;
         // The previous run may have ended before it had removed its compacted segments.
-        self.remove_compacted_segments(&writer)
+        self.remove_compacted_segments(&writer)?;
+        self.pack_if_due(&writer)
+    }
+
+    /// The length at which a segment is full, including its padding.
+    fn padded_segment_bytes(&self) -> u64 {
+        self.env.options.segment_bytes.max(PADDED_SEGMENT_BYTES_MIN)
+    }
+
+    fn pack_if_due(&self, writer: &Writer) -> Result<(), StorageError> {
+        let segment_bytes = self.padded_segment_bytes();
+        if self.reader.next_to_pack(segment_bytes).is_none() {
+            return Ok(());
+        }
+        let reader = Arc::clone(&self.reader);
+        let removal = Arc::clone(&self.removal);
+        let traffic = self.env.log_traffic.clone();
+        let pack = move || removal.between_removals(|| reader.pack(segment_bytes, &traffic));
+        if writer.has_background_work {
+            self.env.runtime.spawn_blocking("pack segments", Box::new(pack));
+            return Ok(());
+        }
+        pack();
+        self.removal.check()
     }
 
     fn remove_compacted_segments(&self, writer: &Writer) -> Result<(), StorageError> {
@@ -213,7 +245,7 @@ impl Wal {
         if writer.failed { Err(StorageError::Stopped) } else { Ok(writer.state.clone()) }
     }
 
-    /// The size of the entries that are not compacted, in bytes.
+    /// The size of the entries that are not compacted, in bytes, without padding.
     pub(super) fn live_bytes(&self) -> u64 {
         lock(&self.reader.view).positions.bytes()
     }
@@ -282,6 +314,10 @@ impl Wal {
             self.remove_compacted_segments(writer)?;
         }
         marked?;
+        let has_begun_segment = writer.appended.records == 1;
+        if has_begun_segment || has_compacted {
+            self.pack_if_due(writer)?;
+        }
         self.begin_spare_if_due(writer);
         then(writer.state.terms.last())
     }
@@ -294,12 +330,11 @@ impl Wal {
         // The state changes only after the append, which is repeated if the disk is full.
         writer.state.check(write).map_err(inconsistent)?;
         self.roll_if_due(writer)?;
-        let bytes = writer.append(write, &self.env.options)?;
+        let place = writer.append(write, &self.env.options)?;
         writer.state.apply(write).map_err(inconsistent)?;
-        let offset = writer.last.end;
-        self.env.log_traffic.add(bytes);
-        writer.sync(bytes)?;
-        self.publish(writer, write, last_before, offset, bytes);
+        self.env.log_traffic.add(place.bytes);
+        writer.sync(place)?;
+        self.publish(writer, write, last_before, place);
         Ok(Synced { changes_vote: vote(&writer.state) != vote_before })
     }
 
@@ -313,9 +348,12 @@ impl Wal {
         }
     }
 
-    /// Begins a new segment if the current one has reached `segment_bytes`.
+    /// Begins a new segment if the current one has reached `segment_bytes`, or ends within a block.
     fn roll_if_due(&self, writer: &mut Writer) -> Result<(), AppendError> {
-        if writer.last.end < self.env.options.segment_bytes || writer.is_torn {
+        let is_full = writer.last.end >= self.padded_segment_bytes()
+            || writer.last.packed_bytes() >= self.env.options.segment_bytes;
+        let can_append = !is_full && append::begins_block(writer.last.end);
+        if can_append || writer.is_torn {
             return Ok(());
         }
         let (file, path, first) = segment::create(
@@ -328,8 +366,10 @@ impl Wal {
             self.spare.take(),
         )?;
         writer.allocated = file.len_bytes().map_err(StorageError::io("read", &path))?;
-        writer.closed.retain(|record| self.removal.is_needed(record.segment));
-        writer.closed.push(writer.last);
+        let mut view = lock(&self.reader.view);
+        view.closed.retain(|record| self.removal.is_needed(record.segment));
+        view.closed.push(writer.last);
+        drop(view);
         writer.next_sequence += 1;
         writer.appended = Appended::default();
         writer.file = file;
@@ -339,8 +379,7 @@ impl Wal {
     }
 
     /// Makes a durable write visible to reads. `before` is the index at which the log ended before the write.
-    /// `offset` and `bytes` are the position and length of the write's record in the current segment.
-    fn publish(&self, writer: &Writer, write: &Write, before: LogIndex, offset: u64, bytes: u64) {
+    fn publish(&self, writer: &Writer, write: &Write, before: LogIndex, place: Place) {
         let mut view = lock(&self.reader.view);
         let mut last = before;
         if let Some(snapshot) = &write.reset {
@@ -354,7 +393,7 @@ impl Wal {
         if let Some(first) = first.filter(|first| *first <= last) {
             view.positions.truncate(first);
         }
-        view.positions.append(writer.last.segment, offset, bytes, first, &writer.offsets);
+        view.positions.append(place, first, &writer.offsets);
         view.start = writer.state.start.last.index;
         view.last = writer.state.terms.last().index;
     }
@@ -367,13 +406,24 @@ impl Drop for Wal {
 }
 
 impl Writer {
-    /// Writes one record into the file. Returns the length of the record in bytes.
-    fn append(&mut self, write: &Write, options: &FileStorageOptions) -> Result<u64, AppendError> {
+    /// Writes one record into the file.
+    fn append(
+        &mut self,
+        write: &Write,
+        options: &FileStorageOptions,
+    ) -> Result<Place, AppendError> {
         self.buffer.clear();
         self.offsets.clear();
-        let LastRecord { salt, end: offset, .. } = self.last;
-        let long =
-            encode_write(write, self.next_sequence, salt, &mut self.buffer, &mut self.offsets)?;
+        let LastRecord { segment, salt, end: offset, .. } = self.last;
+        let start = &self.state.start;
+        let (long, padding) = encode_write(
+            write,
+            start,
+            self.next_sequence,
+            salt,
+            &mut self.buffer,
+            &mut self.offsets,
+        )?;
         let bytes = (self.buffer.len() + long.bytes) as u64;
         let end = offset + bytes;
         self.is_torn = true;
@@ -387,7 +437,7 @@ impl Writer {
             self.allocated = end;
             self.write_zeroes_after(offset..end, options)?;
         }
-        Ok(bytes)
+        Ok(Place { segment, offset, bytes, padding })
     }
 
     /// Writes zeroes after a record that has extended the file, if they are likely to save time.
@@ -426,10 +476,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes the appended record durable. `bytes` is its length.
-    fn sync(&mut self, bytes: u64) -> Result<(), StorageError> {
+    /// Makes the appended record durable.
+    fn sync(&mut self, place: Place) -> Result<(), StorageError> {
+        let Place { offset, bytes, .. } = place;
         self.file.sync().map_err(StorageError::io("sync", &self.path))?;
-        self.last = LastRecord { offset: self.last.end, end: self.last.end + bytes, ..self.last };
+        let padding = self.last.padding + place.padding;
+        self.last = LastRecord { offset, end: offset + bytes, padding, ..self.last };
         self.appended.records += 1;
         self.appended.bytes += bytes;
         self.is_torn = false;

@@ -12,6 +12,7 @@ mod metrics_table;
 mod planted;
 mod runtimes;
 mod scenarios;
+mod storage_blocks;
 mod storage_crash;
 mod storage_damage;
 mod storage_disk;

@@ -199,8 +199,8 @@ fn run(seed: u64) {
     let mut chance = Chance(seed);
     let disk = TestDisk::new(seed);
     let mut options = options();
-    options.segment_bytes = 200 + chance.below(5000);
-    options.preallocate_bytes = chance.below(3) * 1000;
+    options.segment_bytes = 200 + chance.below(if seed.is_multiple_of(4) { 100_000 } else { 5000 });
+    options.preallocate_bytes = chance.below(3) * 35_000;
     let first = chance.configuration();
     let mut model = Model::new(first.clone());
     let mut storage: FileStorage = create(&disk, &options, first).unwrap();
@@ -245,6 +245,7 @@ fn run(seed: u64) {
             check_snapshot(&storage, &model);
             let names = disk.state_of_dir(&options.dir.join("log"));
             assert!(names.iter().all(|name| !name.ends_with(".tmp")), "seed {seed}: {names:?}");
+            assert_eq!(disk.rewrites(), 0, "seed {seed}");
         }
     }
 }
@@ -268,7 +269,7 @@ struct Story {
 
 impl Story {
     fn options() -> FileStorageOptions {
-        FileStorageOptions { segment_bytes: 8000, preallocate_bytes: 2000, ..options() }
+        FileStorageOptions { segment_bytes: 60_000, preallocate_bytes: 40_000, ..options() }
     }
 
     /// Starts a process on a copy of the disk.

@@ -11,7 +11,7 @@ use raft_rsm::raft_core::{
 };
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 
-use crate::storage_disk::TestDisk;
+use crate::storage_disk::{BLOCK_BYTES, TestDisk, offsets};
 use crate::storage_stand::{create, load, open, options, write_of};
 
 fn entry(index: u64, len: usize) -> Entry {
@@ -69,7 +69,7 @@ fn torn_record_is_removed_and_never_reappears() {
     append(&storage, entry(4, 100)).unwrap();
     drop(storage);
     let whole = disk.contents(&segment(1));
-    for len in before.len()..whole.len() {
+    for len in offsets(&whole).into_iter().filter(|len| *len >= before.len()) {
         for zeroes in [0, whole.len() - len, 500] {
             let mut torn = whole[..len].to_vec();
             torn.resize(len + zeroes, 0);
@@ -97,7 +97,7 @@ fn last_record_with_a_missing_start_is_removed() {
     append(&storage, entry(4, 300)).unwrap();
     drop(storage);
     let whole = disk.contents(&segment(1));
-    for lost in 1..whole.len() - before {
+    for lost in offsets(&whole[before..]).into_iter().skip(1) {
         let mut torn = whole.clone();
         torn[before..before + lost].fill(0);
         disk.put(&segment(1), &torn);
@@ -119,7 +119,7 @@ fn flipped_bit_in_an_earlier_segment_is_damage() {
     assert!(disk.state_of_dir(&options.dir.join("log")).len() > 2);
     for file in &files {
         let good = disk.contents(file);
-        for byte in 0..good.len() {
+        for byte in offsets(&good) {
             let mut bad = good.clone();
             bad[byte] ^= 1 << (byte % 8);
             disk.put(file, &bad);
@@ -143,9 +143,9 @@ fn flipped_bit_in_any_synced_record_is_damage() {
     drop(storage);
     let good = disk.contents(&segment(1));
     let used = good.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    let last_record = used - (32 + 1 + 4 + 24 + 100);
+    let last_record = used - BLOCK_BYTES;
     let synced = disk.contents(&mark());
-    for byte in 0..used {
+    for byte in offsets(&good[..used]) {
         // Only damage in the last record needs the sync marker to be detected.
         disk.put(&mark(), if byte < last_record { &[] } else { &synced });
         let mut bad = good.clone();
@@ -184,7 +184,7 @@ fn record_inside_a_command_is_ignored() {
     let (disk, storage) = log(&without_preallocation(), 3);
     let record = {
         let contents = disk.contents(&segment(1));
-        contents[contents.len() - 161..].to_vec()
+        contents[contents.len() - BLOCK_BYTES..].to_vec()
     };
     let before = disk.contents(&segment(1)).len();
     let synced = disk.contents(&mark());
@@ -221,7 +221,7 @@ fn a_missing_file_of_the_log_is_damage() {
 fn read_reports_damage_after_the_start() {
     let (disk, storage) = log(&options(), 50);
     let mut bad = disk.contents(&segment(1));
-    let offset = 3000;
+    let offset = 20 * BLOCK_BYTES - 50;
     bad[offset] ^= 1;
     disk.put(&segment(1), &bad);
     match block_on(storage.read(LogIndex(1), LogIndex(50), usize::MAX)) {
@@ -351,18 +351,18 @@ fn compaction_removes_only_earlier_segments() {
 #[test]
 fn disk_holds_at_most_two_extra_segments() {
     let mut options = options();
-    options.segment_bytes = 10_000;
-    options.preallocate_bytes = 2000;
+    options.segment_bytes = 100_000;
+    options.preallocate_bytes = 40_000;
     let (disk, storage) = log(&options, 0);
     let dir = options.dir.join("log");
-    for index in 1..=2000 {
+    for index in 1..=500 {
         append(&storage, entry(index, 100)).unwrap();
         if index % 20 == 0 {
             let write = Write { compact: Some(meta(index - 10)), ..write_of(Vec::new()) };
             block_on(storage.write(write)).unwrap();
             let names = disk.state_of_dir(&dir);
             let bytes: usize = names.iter().map(|name| disk.contents(&dir.join(name)).len()).sum();
-            assert!(bytes < 35_000, "{bytes} bytes in {names:?}");
+            assert!(bytes < 350_000, "{bytes} bytes in {names:?}");
         }
     }
 }

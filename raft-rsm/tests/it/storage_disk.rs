@@ -11,6 +11,16 @@ use super::fs::{File, FileSystem, Lock};
 use test_cluster::mix;
 
 const SECTOR_BYTES: usize = 64;
+pub(crate) const BLOCK_BYTES: usize = 4096;
+
+/// Returns each offset in `bytes`, except that it takes only samples from the middle of a long run of zeroes.
+pub(crate) fn offsets(bytes: &[u8]) -> Vec<usize> {
+    let is_wanted = |at: &usize| {
+        let near = &bytes[at.saturating_sub(16)..bytes.len().min(at + 16)];
+        near != [0; 32] || at.is_multiple_of(509)
+    };
+    (0..bytes.len()).filter(is_wanted).collect()
+}
 
 /// All clones share the same disk.
 #[derive(Clone, Debug)]
@@ -42,6 +52,8 @@ struct State {
     /// The free space in bytes, if it is limited. As on a copy-on-write file system, a write needs
     /// room even if it overwrites data. Only a cut or a removal frees space.
     free_bytes: Option<u64>,
+    /// See [`TestDisk::rewrites`].
+    rewrites: usize,
 }
 
 /// The contents of a file: as the system shows them (`now`), on the disk (`durable`), and the
@@ -94,6 +106,7 @@ impl TestDisk {
             forgets_syncs: false,
             fails: None,
             free_bytes: None,
+            rewrites: 0,
         };
         TestDisk(Arc::new(Mutex::new(state)))
     }
@@ -149,6 +162,11 @@ impl TestDisk {
     /// Returns the changes since the last call.
     pub(crate) fn journal(&self) -> Vec<(&'static str, String)> {
         std::mem::take(&mut self.state().journal)
+    }
+
+    /// Returns how many changes of a log's segments have touched a block that has durable data, and keeps it.
+    pub(crate) fn rewrites(&self) -> usize {
+        self.state().rewrites
     }
 
     pub(crate) fn contents(&self, path: &Path) -> Vec<u8> {
@@ -242,6 +260,23 @@ impl State {
     fn free(&mut self, inode: u64, kept: u64) {
         let bytes = (self.inodes[&inode].now.len() as u64).saturating_sub(kept);
         self.free_bytes = self.free_bytes.map(|free| free + bytes);
+    }
+
+    fn is_rewrite(&self, inode: u64, change: &Change) -> bool {
+        let logs = self.dirs.iter().filter(|(path, _)| path.ends_with("log"));
+        let mut files = logs.flat_map(|(_, dir)| &dir.now);
+        if !files.any(|(name, node)| *node == Node::File(inode) && name.ends_with(".log")) {
+            return false;
+        }
+        let (Change::Write(offset, _) | Change::SetLen(offset)) = change;
+        let offset = usize::try_from(*offset).unwrap();
+        let end = match change {
+            Change::Write(_, data) => (offset + data.len()).next_multiple_of(BLOCK_BYTES),
+            Change::SetLen(_) => offset,
+        };
+        let durable = &self.inodes[&inode].durable;
+        let touched = durable.get(offset - offset % BLOCK_BYTES..end.min(durable.len()));
+        touched.is_some_and(|bytes| bytes != vec![0; bytes.len()])
     }
 
     fn lose(&mut self) {
@@ -521,6 +556,7 @@ impl TestFile {
             (Change::Write(..), None) => {}
             (Change::SetLen(kept), _) => state.free(self.inode, *kept),
         }
+        state.rewrites += usize::from(state.is_rewrite(self.inode, &change));
         state.inodes.get_mut(&self.inode).unwrap().change(change);
         end(died)
     }

@@ -110,6 +110,53 @@ fn contents(storage: &dyn Storage) -> (Restored, Vec<Entry>, Vec<u8>) {
     (restored, entries, image)
 }
 
+fn take<'b>(bytes: &mut &'b [u8], len: usize) -> &'b [u8] {
+    bytes.split_off(..len).unwrap()
+}
+
+fn length(bytes: &[u8]) -> usize {
+    u32::from_le_bytes(bytes[..4].try_into().unwrap()) as usize
+}
+
+/// Removes a record from `segment`. Returns its sequence number and count of entries, its metadata and its entries.
+fn take_record<'b>(segment: &mut &'b [u8]) -> [&'b [u8]; 3] {
+    let header = take(segment, 32);
+    let (meta, entries) = take(segment, length(&header[8..])).split_at(length(&header[12..]));
+    [&header[16..28], meta, entries]
+}
+
+fn take_snapshot<'b>(meta: &mut &'b [u8]) -> &'b [u8] {
+    let len = length(take(meta, 4));
+    take(meta, len)
+}
+
+/// Asserts that the segment `new` differs from `old` only by padding that every release ignores: bytes after a value
+/// in postcard, and a compaction up to `start`, which is the encoded start of the log.
+fn assert_only_padded(mut new: &[u8], mut old: &[u8], start: &mut Vec<u8>) {
+    assert_eq!(take(&mut new, 64), take(&mut old, 64));
+    while !old.is_empty() {
+        let [new_numbers, mut new_meta, new_entries] = take_record(&mut new);
+        let [old_numbers, mut old_meta, old_entries] = take_record(&mut old);
+        assert_eq!((new_numbers, new_entries), (old_numbers, old_entries));
+        let flags = take(&mut old_meta, 1)[0];
+        let has_filler = flags & 0b1011 == 0;
+        assert_eq!(take(&mut new_meta, 1), [if has_filler { flags | 2 } else { flags }]);
+        if flags == 8 {
+            assert!(new_meta.starts_with(old_meta));
+            continue;
+        }
+        if has_filler {
+            assert!(take_snapshot(&mut new_meta).starts_with(start));
+        }
+        for _ in 0..(flags & 0b11).count_ones() {
+            *start = take_snapshot(&mut old_meta).to_vec();
+            assert!(take_snapshot(&mut new_meta).starts_with(start));
+        }
+        assert_eq!(new_meta, old_meta);
+    }
+    assert!(new.is_empty());
+}
+
 #[test]
 fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/storage_released/0.1.0");
@@ -120,7 +167,15 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     assert_eq!(files(written.path())["synced"], include_bytes!("storage_released/0.1.1/synced"));
     let mut known_files = files(written.path());
     known_files.remove("synced");
-    assert!(known_files == files(&released), "the formats differ");
+    let old_files = files(&released);
+    assert!(known_files.keys().eq(old_files.keys()));
+    let mut start = Vec::new();
+    for ((name, new), old) in known_files.iter().zip(old_files.values()) {
+        match name.starts_with("log/") {
+            true => assert_only_padded(new, old, &mut start),
+            false => assert!(new == old, "the formats of {name} differ"),
+        }
+    }
 
     for (name, file) in files(&released) {
         let path = copied.path().join(name);

@@ -22,7 +22,7 @@ use raft_rsm::transport::{CallError, Connector, IdentifyError};
 use raft_rsm::{Begin, Identity, Incarnation, ServeError, Status, Storage};
 use test_cluster::{MemoryCluster, assert_fails, simulated};
 
-use crate::storage_disk::TestDisk;
+use crate::storage_disk::{BLOCK_BYTES, TestDisk, offsets};
 use crate::storage_stand::{InlineRuntime, create, write_of};
 
 const LAST: u64 = 12;
@@ -145,7 +145,7 @@ fn every_flip_and_cut_is_harmless_repaired_or_named() {
     let (intact, peer) = stopped();
     let mut outcomes: BTreeMap<_, usize> = BTreeMap::new();
     for (path, good) in files(&intact) {
-        for byte in 0..good.len() {
+        for byte in offsets(&good) {
             let mut flipped = good.clone();
             flipped[byte] ^= 1 << (byte % 8);
             for (fault, bad) in [("flip", &flipped[..]), ("cut", &good[..byte])] {
@@ -222,6 +222,7 @@ fn repair_survives_crash_at_each_file_operation() {
             disk.crash();
             let found = check(&start(&disk, &peer).unwrap());
             assert!(found >= Some(kept), "{text}, operation {operation}, seed {seed}: {found:?}");
+            assert_eq!(disk.rewrites(), 0, "{text}, operation {operation}, seed {seed}");
         }
     }
 }

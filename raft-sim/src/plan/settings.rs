@@ -53,7 +53,7 @@ fn draw_sizes(random: &mut Random, setups: &mut [NodeSetup]) {
     let pre_vote = random.index(4);
     let check_quorum = random.index(4);
     let segment_bytes = *random.choose(&[512, 4 * 1024, 64 * 1024, 1024 * 1024]);
-    let preallocate_bytes = *random.choose(&[0, 1024, 4096]);
+    let preallocate_bytes = *random.choose(&[0, 32 * 1024, 40_000]);
     let snapshot_log_bytes = *random.choose(&[400, 1000, 8000, 64_000, 1024 * 1024]);
     let snapshot_chunk_bytes = *random.choose(&[64, 1000, 16 * 1024]);
     let request_timeout = SECOND * *random.choose(&[1, 2, 10]);

@@ -1,9 +1,9 @@
 //! Keeps a third copy of each record's header and *list*, the part that describes the record's changes. Each
 //! segment has a separate *file of copies* for this.
 //!
-//! A record has its header and its list at both ends. But most records are shorter than a sector, so one lost
-//! sector destroys both ends of several records. Only the lists show which groups had terms, votes and
-//! entries in those records. Without the third copy, any group might have lost a vote, so no replica of the
+//! A record has its header and its list at both ends. But most records fill only one sector, so one lost
+//! sector destroys both ends. Only the lists show which groups had terms, votes and
+//! entries in such a record. Without the third copy, any group might have lost a vote, so no replica of the
 //! host could trust its data.
 //!
 //! A list is copied only after its record is synced, because a starting host treats the copy as proof that
@@ -72,8 +72,8 @@ pub(super) fn renew(segments: &Segments, segment: u64, copies: &[u8]) -> Result<
     written.map_err(StorageError::io("write", &path))
 }
 
-/// Like [`renew`], for a file that the disk cannot read. Overwriting the file would fail at the unreadable
-/// block, so this function writes a new file instead, and renames it over the old one.
+/// Like [`renew`], for a file that must not be overwritten in place. This function writes a new file
+/// instead, and renames it over the old one.
 pub(super) fn replace(
     segments: &Segments,
     segment: u64,

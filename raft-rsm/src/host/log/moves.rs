@@ -109,9 +109,18 @@ impl Step {
     /// getting a new one, so a piece that was damaged before the move is still recognized as damaged
     /// afterwards.
     pub(super) fn read(mut self, segments: &Segments) -> Result<Step, StorageError> {
-        for extent in &self.extents {
-            if !segments.salvage(extent, &mut self.sections.data)? {
-                return Err(StorageError::Stopped);
+        // Pieces that have been moved before lie side by side, and there may be very many small ones.
+        let are_adjacent = |one: &Extent, next: &Extent| {
+            one.offset.checked_add(one.piece.bytes) == Some(next.offset)
+        };
+        for run in self.extents.chunk_by(are_adjacent) {
+            if run.len() > 1 && segments.read_adjacent(run, &mut self.sections.data) {
+                continue;
+            }
+            for extent in run {
+                if !segments.salvage(extent, &mut self.sections.data)? {
+                    return Err(StorageError::Stopped);
+                }
             }
         }
         Ok(self)

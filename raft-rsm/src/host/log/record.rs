@@ -14,6 +14,9 @@
 //! data: the pieces of all sections, each with entries or with the image of a snapshot
 //! ```
 //!
+//! The last section pads the record to whole blocks (`storage/append.rs` says why). It is a `Change::Entries` whose
+//! only piece consists of zeroes and has no entries, so it changes nothing in any release.
+//!
 //! All terms, votes and indexes can be read from the record's list alone, and the list is stored at both ends
 //! of the record. So damage to one end loses nothing. Damage to a piece affects only one group's entries or
 //! image, and the list still shows what was lost. In case both ends are damaged, `lists.rs` keeps a third
@@ -30,7 +33,7 @@ use super::space::Purpose;
 use crate::codec::entry_codec::{encode_entry, encoded_entry_len};
 use crate::identity::{GroupId, Identity};
 use crate::storage::log_state::StoredState;
-use crate::storage::{StorageError, salted_checksum};
+use crate::storage::{StorageError, append, salted_checksum};
 use crate::user_types::encode::Append;
 
 pub(super) const HEADER_BYTES: usize = 32;
@@ -44,11 +47,27 @@ const PIECE_BYTES_MAX: usize = 256 * 1024;
 /// its segment. Together, these two limits keep all offsets within 32 bits.
 pub(super) const BYTES_MAX: usize = 1 << 30;
 
+/// The least padding. From this length on, postcard needs two bytes for each possible length of the padding, so the
+/// length of the list does not depend on it.
+const PADDING_BYTES_MIN: usize = 128;
+static ZEROES: [u8; 8192] = [0; 8192];
+
 #[derive(Serialize, Deserialize)]
 pub(super) struct Section {
     pub(super) group: GroupId,
     pub(super) change: Change,
     pub(super) pieces: SmallVec<Piece, 1>,
+}
+
+impl Section {
+    fn padding(piece: Piece) -> Section {
+        let change = Change::Entries(LogIndex::ZERO);
+        Section { group: GroupId(0), change, pieces: SmallVec::from([piece]) }
+    }
+
+    fn is_padding(&self) -> bool {
+        matches!(self.change, Change::Entries(LogIndex::ZERO))
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -289,7 +308,7 @@ impl Header {
         Some(Frame { header: *self, list })
     }
 
-    /// Returns whether all pieces of the record are intact.
+    /// Returns whether all pieces of the record are intact. The padding does not matter.
     pub(super) fn has_pieces(&self, segment: &[u8], list: &List) -> bool {
         let mut at = self.data_offset();
         list.sections.iter().flat_map(|section| &section.pieces).all(|piece| {
@@ -334,6 +353,7 @@ impl<'b> Frame<'b> {
             data_bytes += section.pieces.iter().map(|piece| u64::from(piece.bytes)).sum::<u64>();
             sections.push(section);
         }
+        sections.pop_if(|last| last.is_padding());
         let oldest = u64::from_le_bytes(*oldest);
         (data_bytes == u64::from(self.header.data_bytes)).then_some(List { oldest, sections })
     }
@@ -370,6 +390,22 @@ pub(super) struct Place {
     pub(super) salt: u64,
 }
 
+/// Ends the list in `out` with the section that pads a record with `data_bytes` of data. Returns the padding.
+fn list_padding(data_bytes: usize, out: &mut Vec<u8>) -> Result<&'static [u8], StorageError> {
+    let least = Piece {
+        entries: 0,
+        bytes: PADDING_BYTES_MIN.try_into().map_err(too_long)?,
+        checksum: [0; 4],
+    };
+    let section_bytes =
+        usize::try_from(listed_bytes(&Section::padding(least))).map_err(too_long)?;
+    let record_bytes = 2 * (out.len() + section_bytes) + data_bytes + PADDING_BYTES_MIN;
+    let padding = &ZEROES[..PADDING_BYTES_MIN + append::padding_bytes(record_bytes)];
+    let section = Section::padding(Piece::of(0, padding));
+    postcard::serialize_with_flavor(&section, Append(out)).map_err(too_long)?;
+    Ok(padding)
+}
+
 /// Encodes a record into `out`, replacing the previous contents.
 pub(super) fn encode<'s>(
     place: Place,
@@ -383,8 +419,33 @@ pub(super) fn encode<'s>(
     for section in parts.clone().flat_map(|part| &part.list) {
         postcard::serialize_with_flavor(section, Append(out)).map_err(too_long)?;
     }
+    let data_bytes = parts.clone().map(|part| part.data.len()).sum();
+    let padding = list_padding(data_bytes, out)?;
+    finish(place, parts, padding, out)
+}
+
+/// Encodes the first record of a log as earlier releases do.
+#[cfg(test)]
+pub(super) fn encode_without_padding(place: Place, sections: &Sections) -> Vec<u8> {
+    let mut out = vec![0; HEADER_BYTES];
+    out.put_u64_le(1);
+    for section in &sections.list {
+        postcard::serialize_with_flavor(section, Append(&mut out)).unwrap();
+    }
+    finish(place, [sections].into_iter(), &[], &mut out).unwrap();
+    out
+}
+
+/// Completes a record. `out` has the room for its header, and its list.
+fn finish<'s>(
+    place: Place,
+    parts: impl Iterator<Item = &'s Sections>,
+    padding: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<Header, StorageError> {
     let list = HEADER_BYTES..out.len();
     parts.for_each(|part| out.extend_from_slice(&part.data));
+    out.extend_from_slice(padding);
     let header = Header {
         sequence: place.sequence,
         offset: place.offset.try_into().map_err(too_long)?,

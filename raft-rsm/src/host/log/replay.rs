@@ -34,6 +34,8 @@ pub(super) struct Replay {
     /// The header and the bytes of the last record, if there is no proof that it was synced. Such a record
     /// might exist only in the page cache, so `Writer::open` writes it again.
     pub(super) unsynced: Option<(Header, Vec<u8>)>,
+    /// Whether the disk can read all of the last segment.
+    pub(super) is_readable: bool,
 }
 
 /// The writes that restore the damaged headers and lists of one segment. Afterwards each synced record has
@@ -42,10 +44,13 @@ pub(super) struct Mending {
     segment: u64,
     /// The offset of each damaged header or list in the segment, with the correct bytes.
     parts: Vec<(u64, Vec<u8>)>,
+    /// The length of the segment, in bytes.
+    segment_bytes: u64,
     /// The correct contents of the file of copies, if that file must be written again.
     copies: Option<Vec<u8>>,
-    /// Whether part of the file of copies is unreadable.
-    has_unreadable_copies: bool,
+    /// Whether the file of copies must not be overwritten in place: because a part of it is unreadable, or because it
+    /// has the only lists of an unreadable part of the segment.
+    needs_new_file: bool,
     /// The free space that the disk must have before `copies` is written.
     needed_bytes: u64,
 }
@@ -58,11 +63,11 @@ impl Mending {
         copies: Vec<u8>,
         old_copies: &Contents,
     ) -> Mending {
-        let has_unreadable_copies = !old_copies.is_whole();
         // If the segment has an unreadable block, the file of copies is rewritten and synced even if it looks
         // correct. The block cannot be mended, so the lists of its records survive only in that file, which
         // must therefore be durable.
-        let renews = has_unreadable_copies || !contents.is_whole() || copies != old_copies.bytes;
+        let needs_new_file = !old_copies.is_whole() || !contents.is_whole();
+        let renews = needs_new_file || copies != old_copies.bytes;
         // In a log that release 0.1.2 has stored, the file of copies is missing, and the reserve may
         // still be too small to move the segment's live data. Creating the file could then take the space
         // that this move needs. Moves matter more than copies, so a missing file is created only if enough
@@ -71,10 +76,11 @@ impl Mending {
         let needed_bytes = if is_first { copies.len() + 2 * contents.bytes.len() } else { 0 };
         Mending {
             segment,
-            // A segment with an unreadable block is not mended, because a write into that block would fail.
+            // A segment with an unreadable block is not mended, because it cannot be copied.
             parts: if contents.is_whole() { parts } else { Vec::new() },
             copies: renews.then_some(copies),
-            has_unreadable_copies,
+            segment_bytes: contents.bytes.len() as u64,
+            needs_new_file,
             needed_bytes: needed_bytes as u64,
         }
     }
@@ -87,15 +93,14 @@ impl Mending {
         let write = || {
             if !self.parts.is_empty() {
                 tracing::warn!(path = %path.display(), "mending damaged records of the shared log");
-                let file = segments.open(self.segment)?.ok_or(StorageError::Stopped)?;
-                for (at, bytes) in &self.parts {
-                    file.write_at(bytes, *at).map_err(StorageError::io("write", &path))?;
+                // A write in place could destroy the intact pieces in the same block.
+                if !segments.replace(self.segment, self.segment_bytes, &self.parts)? {
+                    return Ok(());
                 }
-                file.sync().map_err(StorageError::io("sync", &path))?;
             }
             let free_bytes = || segments.fs.available_bytes(&segments.dir).unwrap_or(u64::MAX);
             match &self.copies {
-                Some(copies) if self.has_unreadable_copies => {
+                Some(copies) if self.needs_new_file => {
                     lists::replace(segments, self.segment, copies)
                 }
                 Some(copies) if free_bytes() >= self.needed_bytes => {
@@ -205,6 +210,7 @@ impl Replay {
             // acknowledged. So refuse to start, instead of truncating the log here. The block may be readable
             // again at a later start.
             contents.check_from(at, &path)?;
+            self.is_readable = contents.is_whole();
         }
         let length = if is_last { at } else { bytes.len() };
         self.lengths.insert(segment, length as u64);

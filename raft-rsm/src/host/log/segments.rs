@@ -16,6 +16,7 @@ use raft_core::Incarnation;
 use super::index::Extent;
 use crate::storage::append::{self, AppendError};
 use crate::storage::fs::{File, FileSystem, read_up_to};
+use crate::storage::replacement::replace_with_copy;
 use crate::storage::reserve::BLOCK_BYTES;
 use crate::storage::{StorageError, zeroes};
 use crate::sync::lock;
@@ -116,6 +117,20 @@ impl Segments {
         self.sync_names()
     }
 
+    /// Replaces a segment with a copy of its first `bytes`, with `patches`. Returns `false` if the old file stays.
+    /// Only a starting host may call this, because a reader could still hold the old file.
+    pub(super) fn replace(
+        &self,
+        segment: u64,
+        bytes: u64,
+        patches: &[(u64, Vec<u8>)],
+    ) -> Result<bool, StorageError> {
+        let old = self.open(segment)?.ok_or(StorageError::Stopped)?;
+        lock(&self.state).open.remove(&segment);
+        let copy = replace_with_copy(&*self.fs, &*old, &self.path(segment), bytes, patches)?;
+        Ok(copy.is_some())
+    }
+
     pub(super) fn sync_names(&self) -> Result<(), StorageError> {
         self.fs.sync_dir(&self.dir).map_err(StorageError::io("sync", &self.dir))
     }
@@ -145,6 +160,19 @@ impl Segments {
             Err(error) if is_unreadable(&error) => Ok(PieceRead::Unreadable),
             Err(error) => Err(StorageError::io("read", &self.path(extent.segment))(error)),
         }
+    }
+
+    /// Appends pieces that directly follow each other to `out`, with a single read. Returns `false` and leaves `out`
+    /// as it was if that read fails.
+    pub(super) fn read_adjacent(&self, extents: &[Extent], out: &mut Vec<u8>) -> bool {
+        let Some(mut all) = extents.first().copied() else { return true };
+        all.piece.bytes = extents.iter().map(|extent| extent.piece.bytes).sum();
+        let start = out.len();
+        let is_read = matches!(self.read(&all, out), Ok(PieceRead::Done));
+        if !is_read {
+            out.truncate(start);
+        }
+        is_read
     }
 
     /// Appends a piece to `out` for a move, without verifying it. Returns `false` if its segment was

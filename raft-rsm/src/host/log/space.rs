@@ -24,7 +24,7 @@ use crate::storage::reserve::{BLOCK_BYTES, incompressible, open_or_create, reser
 
 /// The space reserved for deleting one replica, assuming that the deletion needs its own record. The same
 /// amount is also reserved for each replica's writes in one election.
-const REPLICA_BYTES: u64 = 192;
+const REPLICA_BYTES: u64 = BLOCK_BYTES + 192;
 
 /// The reason for a write. The variants are ordered by urgency: a later variant may use more of the reserve.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +95,7 @@ impl Space {
     /// Sets the reserve's planned size. No segment holds more than `movable_bytes` of live data.
     pub(super) fn plan(&mut self, replicas: u64, movable_bytes: u64) {
         self.for_deletions = replicas * REPLICA_BYTES;
-        // `unit / 4` is an allowance for the headers of the records that carry the moved data.
+        // `unit / 4` is an allowance for the headers and the padding of the records that carry the moved data.
         self.for_moves = with_copies(movable_bytes) + self.unit / 4;
     }
 
@@ -198,9 +198,7 @@ impl Space {
         let mut kept = self.held.saturating_sub(bytes.max(self.unit / 16));
         // The length is rounded down to whole blocks. Truncating within a block would rewrite that block,
         // which may itself need free space.
-        if self.unit >= 16 * BLOCK_BYTES {
-            kept -= kept % BLOCK_BYTES;
-        }
+        kept -= kept % BLOCK_BYTES;
         let kept = kept.max(self.floor(purpose));
         kept < self.held && self.cut(kept)
     }

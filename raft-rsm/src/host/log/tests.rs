@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 use futures::executor::block_on;
 use raft_core::{Entry, EntryId, LogIndex, Term};
 
-use self::disk::TestDisk;
+use self::disk::{BLOCK_BYTES, TestDisk, offsets};
 use self::story::{Host, SEGMENT_BYTES, Story, View, Views, members, write_of};
 use super::*;
 use crate::Storage;
@@ -63,8 +63,9 @@ fn crash_at_each_file_operation_loses_no_acknowledged_change() {
             let seen = story.check_after_crash(&Host::open(&disk).unwrap());
             disk.crash();
             assert_eq!(Host::open(&disk).unwrap().views(), seen, "{seed} {dies_after}");
+            assert_eq!(disk.rewrites(), 0, "{seed} {dies_after}");
         }
-        assert!(operations > 150, "{operations}");
+        assert!(operations > 120, "{operations}");
     }
 }
 
@@ -136,13 +137,14 @@ fn flip_of_each_byte_affects_at_most_one_group() {
     let mut repairs = 0;
     for path in segments(&good).into_iter().chain(["/shared/synced".into()]) {
         let contents = good.contents(&path);
-        for at in 0..contents.len() {
+        for at in offsets(&contents) {
             let disk = good.copy(at as u64);
             let mut bytes = contents.clone();
             bytes[at] ^= 1 << (at % 8);
             disk.put(&path, &bytes);
             let affected = repair(&disk, Host::open(&disk).unwrap(), &views).len();
             assert!(affected <= 1, "{} {at}", path.display());
+            assert_eq!(disk.rewrites(), 0, "{} {at}", path.display());
             flips += 1;
             repairs += affected;
         }
@@ -156,7 +158,9 @@ fn lost_range_is_repaired_and_lost_file_is_refused() {
     let mut repairs = 0;
     for path in segments(&good) {
         let contents = good.contents(&path);
-        for (at, len) in (0..contents.len()).step_by(40).flat_map(|at| [(at, 64), (at, 1 << 20)]) {
+        for (at, len) in
+            offsets(&contents).into_iter().step_by(40).flat_map(|at| [(at, 64), (at, 1 << 20)])
+        {
             let disk = good.copy(0);
             let mut bytes = contents.clone();
             bytes.iter_mut().skip(at).take(len).for_each(|byte| *byte = 0);
@@ -195,7 +199,7 @@ fn unreadable_block_costs_only_the_groups_with_data_in_it() {
         let is_last = segments(disk).last().is_some_and(|last| last == path);
         let bytes = disk.contents(path);
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
-        let may_hide_records = is_last && block.end > end;
+        let may_hide_records = is_last && block.start > end;
         disk.make_unreadable(path, block);
         if may_hide_records {
             let error = Host::open(disk).err().unwrap().to_string();
@@ -229,12 +233,11 @@ fn unreadable_piece_does_not_stop_the_moves() {
 /// Damages each block of the log in turn, and checks which groups need a repair. `lose` damages one block,
 /// and returns whether the host must still be able to start.
 fn lose_each_block(lose: impl Fn(&TestDisk, &Path, std::ops::Range<usize>) -> bool) {
-    const BLOCK_BYTES: usize = 4096;
     let good = TestDisk::new(0);
-    let host = Host::with_segments_of(&good, 5 * BLOCK_BYTES as u64).unwrap();
-    // The groups write one after the other, so most blocks hold the data of only a few groups.
-    for group in (0..24).map(|group| host.create(GroupId(group))) {
-        (2..8).for_each(|index| host.run(group.write(write_of(index, &[7; 150]))).unwrap());
+    let host = Host::with_segments_of(&good, 20 * BLOCK_BYTES as u64).unwrap();
+    // The groups write one after the other, so each block holds the data of only one group.
+    for group in (0..8).map(|group| host.create(GroupId(group))) {
+        (2..5).for_each(|index| host.run(group.write(write_of(index, &[7; 150]))).unwrap());
     }
     let before = host.views();
     let mut extents = Vec::new();
@@ -259,7 +262,7 @@ fn lose_each_block(lose: impl Fn(&TestDisk, &Path, std::ops::Range<usize>) -> bo
             };
             let hit = BTreeSet::from_iter(extents.iter().filter(is_hit).map(|it| it.0));
             let repaired = repair(&disk, Host::open(&disk).unwrap(), &before);
-            assert!(repaired.is_subset(&hit) && hit.len() <= 4, "{path:?} {start}: {repaired:?}");
+            assert!(repaired.is_subset(&hit) && hit.len() <= 1, "{path:?} {start}: {repaired:?}");
             blocks += usize::from(!repaired.is_empty());
         }
     }
@@ -331,6 +334,37 @@ fn stuck_and_idle_groups_do_not_pin_the_log() {
 }
 
 #[test]
+fn tiny_writes_keep_the_log_within_its_bound() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let group = host.create(GroupId(0));
+    let before = group.log_bytes();
+    for index in 2..502 {
+        host.run(group.write(write_of(index, b"x"))).unwrap();
+        let Usage { bytes, live_bytes, .. } = host.log.usage();
+        assert!(bytes <= 3 * live_bytes + 4 * SEGMENT_BYTES, "{bytes} {live_bytes}");
+    }
+    assert_eq!((group.log_bytes() - before, disk.rewrites()), (500 * 25, 0));
+}
+
+#[test]
+fn log_without_padding_continues_in_a_new_segment() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let place = record::Place { sequence: 1, offset: 0, salt: host.log.segments.salt(1) };
+    drop(host);
+    let deletion = Sections::default().with(GroupId(5), base(b"destroyed", None));
+    let old = record::encode_without_padding(place, &deletion);
+    disk.put(&segments(&disk)[0], &[&old[..], b"torn"].concat());
+    for group in [1, 2] {
+        disk.crash();
+        Host::open(&disk).unwrap().create(GroupId(group));
+    }
+    assert_eq!((disk.rewrites(), segments(&disk).len()), (0, 2));
+    assert_eq!(Host::open(&disk).unwrap().views().len(), 3);
+}
+
+#[test]
 fn writes_of_many_groups_share_one_sync() {
     let disk = TestDisk::new(0);
     let host = Host::open(&disk).unwrap();
@@ -363,7 +397,7 @@ fn failed_sync_stops_all_groups_until_a_restart() {
 
 #[test]
 fn full_disk_delays_writes_and_refuses_snapshots() {
-    for free_bytes in (0..4000).step_by(97) {
+    for free_bytes in (0..40_000).step_by(997) {
         let disk = TestDisk::new(free_bytes);
         let mut story = Story::new(free_bytes);
         let host = Host::open(&disk).unwrap();
@@ -399,7 +433,7 @@ fn deletion_passes_entries_that_do_not_fit() {
     let host = Host::open(&disk).unwrap();
     let [large, _] = [1, 2].map(|group| host.create(GroupId(group)));
     disk.set_free_bytes(Some(1000));
-    let mut waiting = large.write(write_of(2, &[7; 10_000]));
+    let mut waiting = large.write(write_of(2, &vec![7; 100_000]));
     assert!(host.try_run(&mut waiting).is_none());
     host.run(host.log.delete(GroupId(2), b"destroyed")).unwrap();
     disk.set_free_bytes(None);
@@ -415,16 +449,18 @@ fn full_log_frees_its_only_segment_after_deletions() {
     let disk = TestDisk::new(0);
     let host = Host::with_segments_of(&disk, 1 << 20).unwrap();
     let groups = Vec::from_iter((0..8).map(|group| host.create(GroupId(group))));
-    disk.set_free_bytes(Some(400_000));
+    disk.set_free_bytes(Some(1_200_000));
     let mut writes = (2..).flat_map(|index| groups.iter().map(move |group| (group, index)));
     // The write that does not fit is dropped, as when its replica stops.
     writes.find(|(it, index)| host.try_run(&mut it.write(write_of(*index, &[7; 3000]))).is_none());
     assert_eq!(host.log.usage().room_bytes, 0);
+    let full_bytes = host.log.usage().bytes;
     drop(groups);
     (1..8).for_each(|group| host.run(host.log.delete(GroupId(group), b"destroyed")).unwrap());
     host.log.flush(&mut lock(&host.log.writer), true);
     let usage = host.log.usage();
-    assert!(usage.bytes < 2 * usage.live_bytes, "{usage:?}");
+    let kept_bytes = usage.live_bytes * 3 / 2 + reserve::reserve_bytes(&host.log.env);
+    assert!(usage.bytes <= kept_bytes && kept_bytes < full_bytes / 3, "{usage:?} of {full_bytes}");
     assert_eq!(host.views().values().flatten().count(), 1);
 }
 
@@ -435,7 +471,8 @@ fn full_disk_refuses_a_backup_and_ends_without_a_write() {
     let group = host.create(GroupId(1));
     let check = || (0..2).for_each(|_| _ = host.log.flush(&mut lock(&host.log.writer), true));
     disk.set_free_bytes(Some(0));
-    let sections = Sections::default().with_write(GroupId(1), write_of(2, &[7; 10_000])).unwrap();
+    let sections =
+        Sections::default().with_write(GroupId(1), write_of(2, &vec![7; 100_000])).unwrap();
     assert!(host.log.write_now(sections, &group.claim).unwrap_err().is_full());
     check();
     assert!(group.export().err().unwrap().to_string().contains("needs room"));
@@ -451,7 +488,7 @@ fn restore_that_fills_the_disk_leaves_no_live_data() {
         let host = Host::open(&disk).unwrap();
         let old = host.create(GroupId(1));
         let new = host.log.storage(GroupId(2)).unwrap();
-        host.run(old.write(write_of(2, &[7; 1000]))).unwrap();
+        host.run(old.write(write_of(2, &vec![7; 100_000]))).unwrap();
         crate::storage::data_dir::create_dirs(&*host.log.env.fs, &new.dir()).unwrap();
         assert!(crate::storage::export::write_copy(&old, None, &old.log.env, &new.dir()).unwrap());
         let live_bytes = host.log.usage().live_bytes;
@@ -462,7 +499,7 @@ fn restore_that_fills_the_disk_leaves_no_live_data() {
         assert_eq!(host.log.usage().live_bytes > live_bytes, is_restored, "{free_bytes}");
         is_restored
     };
-    assert!((0..100_000).step_by(40).position(is_restored) > Some(10));
+    assert!((0..1_000_000).step_by(4000).position(is_restored) > Some(10));
 }
 
 #[test]

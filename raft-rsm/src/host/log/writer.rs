@@ -32,7 +32,8 @@ use super::{Flushed, SharedLog, Usage, unchanged};
 use crate::storage::append::{self, AppendError};
 use crate::storage::data_dir::{DataDir, LOCK};
 use crate::storage::fs::File;
-use crate::storage::wal::{MarkerFile, SyncMarker};
+use crate::storage::reserve::BLOCK_BYTES;
+use crate::storage::wal::{self, MarkerFile, SyncMarker};
 use crate::storage::{Env, StorageError, file_check};
 use crate::sync::lock;
 
@@ -52,9 +53,9 @@ const IDLE_CHECKS_MAX: u32 = 10;
 /// during a check, so each check must be short.
 const CHECKED_SEGMENTS_MAX: usize = 64;
 
-/// On a nearly full disk, each record moves at least this many bytes out of the segment that is being freed.
-/// With smaller steps, the new records' headers could take more space than removing the segment frees.
-const SHORT_STEP_BYTES_MIN: u64 = 4096;
+/// Each record moves at least this many bytes out of the segment that is being freed. With smaller steps, the new
+/// records' padding could take more space than removing the segment frees.
+const STEP_BYTES_MIN: u64 = 4 * BLOCK_BYTES;
 
 pub(super) struct Writer {
     /// The file of the newest segment, to which the writer appends.
@@ -110,13 +111,19 @@ impl Writer {
     ) -> Result<Writer, StorageError> {
         let (&segment, &offset) = replay.lengths.last_key_value().ok_or(StorageError::Stopped)?;
         let path = segments.path(segment);
+        wal::remove_unfinished(&*env.fs, &segments.dir)?;
+        let is_copied = replay.unsynced.is_some()
+            && replay.is_readable
+            && segments.replace(segment, offset, &[])?;
         let file = segments.open(segment)?.ok_or(StorageError::Stopped)?;
-        if let Some((header, record)) = &replay.unsynced {
+        if let Some((header, record)) = replay.unsynced.as_ref().filter(|_| !is_copied) {
             append::write_last_record_again(&*file, record, header.offset.into(), &path)?;
         }
-        file.set_len(offset).map_err(StorageError::io("cut", &path))?;
+        // Otherwise the next record begins a new segment, and a replay then ignores the rest of this one.
+        if append::begins_block(offset) {
+            file.set_len(offset).map_err(StorageError::io("cut", &path))?;
+        }
         file.sync().map_err(StorageError::io("sync", &path))?;
-        segments.sync_names()?;
         let sequence = replay.next_sequence;
         let own = dir.owner.identity.incarnation;
         let mut writer = Writer {
@@ -372,7 +379,7 @@ impl Writer {
         let new_bytes: usize = self.batch.iter().map(|it| it.sections.data.len()).sum();
         let step_bytes = (4 * new_bytes.min(BATCH_BYTES_MAX) as u64)
             .max(log.env.options.segment_bytes / 16)
-            .max(if log.is_short(self.usage) { SHORT_STEP_BYTES_MIN } else { 1 });
+            .max(STEP_BYTES_MIN);
         let index = lock(&log.index);
         let moves = self.moves.get_or_insert_with(|| Moves::out_of(oldest, &index));
         let step = moves.plan(&index, step_bytes);
@@ -453,7 +460,8 @@ impl Writer {
     fn write(&mut self, log: &SharedLog, step: Option<&Step>) -> Result<Header, AppendError> {
         let Env { options, runtime, .. } = &log.env;
         let is_being_freed = self.moves.as_ref().is_some_and(|it| it.segment == self.segment);
-        if self.next.offset >= options.segment_bytes || is_being_freed {
+        let is_full = self.next.offset >= options.segment_bytes;
+        if is_full || is_being_freed || !append::begins_block(self.next.offset) {
             // Read the finished segment's length from the file, because `self.length` can be too large: it
             // includes even those zeroes from `write_zeroes_after` that did not fit on the disk. If that
             // value went into `self.lengths`, `check_files` would find the file shorter than expected, and

@@ -134,16 +134,16 @@ impl Replay {
         // If the whole log is replaced, the tail's file must be closed before it is removed. On Windows, a
         // removed file can keep its name while it is open, and the new log's first segment might need that
         // name. `filter` closes the file by dropping the tail.
+        self.padded.clear();
         let kept = self.tail.take().filter(|_| self.state.is_some());
         let is_cut = |number: &&u64| kept.as_ref().is_none_or(|tail| **number > tail.last.segment);
         for number in self.numbers.iter().rev().filter(is_cut) {
             segment::remove(fs, dir, *number)?;
         }
-        let Some(tail) = kept else {
+        let Some(mut tail) = kept else {
             let empty = LogState::first_start(Configuration::default());
             return Wal::create(fs, runtime, dir, &owner.identity, &empty);
         };
-        let cut = tail.file.set_len(tail.last.end).and_then(|()| tail.file.sync());
-        cut.map_err(StorageError::io("cut", &tail.path))
+        tail.cut(fs)
     }
 }

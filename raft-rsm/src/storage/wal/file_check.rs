@@ -23,9 +23,16 @@ pub(super) struct LastRecord {
     pub(super) offset: u64,
     /// The offset of the end of the record, in bytes.
     pub(super) end: u64,
+    /// The padding of all records of the segment up to this one, in bytes.
+    pub(super) padding: u64,
 }
 
 impl LastRecord {
+    /// The length of the segment up to the end of this record, without padding.
+    pub(super) fn packed_bytes(&self) -> u64 {
+        self.end - self.padding
+    }
+
     fn is_in(&self, file: &dyn File) -> io::Result<bool> {
         let mut bytes = [0; HEADER_BYTES];
         read_up_to(file, &mut bytes, self.offset)?;
@@ -45,8 +52,14 @@ impl Wal {
         // since. The file then has the last record, but lacks earlier ones. So the check also looks for the
         // record that was the last one at the previous check.
         let last = writer.last;
-        let previous = writer.checked.replace(last);
-        let records: Vec<_> = writer.closed.iter().copied().chain(previous).chain([last]).collect();
+        let _same_files = self.reader.keep_files();
+        let closed = lock(&self.reader.view).closed.clone();
+        // Packing has moved the records of a segment if the segment has lost its padding.
+        let has_moved = |record: &LastRecord| {
+            closed.iter().any(|it| it.segment == record.segment && it.padding < record.padding)
+        };
+        let previous = writer.checked.replace(last).filter(|record| !has_moved(record));
+        let records = closed.iter().copied().chain(previous).chain([last]);
         let file = Arc::clone(&writer.file);
         let path = writer.path.clone();
         let allocated = writer.allocated;

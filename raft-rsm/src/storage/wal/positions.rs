@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use raft_core::LogIndex;
 
-/// The maximum length of an [`Extent`] in bytes. Only an extent with a single entry can be longer.
+/// The maximum length of an [`Extent`] in bytes, without padding. Only an extent with a single entry can be longer.
 /// To read one entry, the log reads its whole extent from the disk.
 ///
 /// Records join the last extent for as long as they fit. So two neighbouring extents together usually exceed
@@ -22,6 +22,19 @@ const EXTENT_SHARE: u64 = 16;
 /// An extent may grow to this length in bytes, however short the log is.
 const EXTENT_BYTES_MIN: u64 = 256;
 
+/// The maximum padding in an extent of several records, in bytes. Up to 64 tiny records then share an extent.
+const EXTENT_PADDING_MAX: u64 = 256 * 1024;
+
+/// The place of a record in the log. All numbers but that of the segment are in bytes.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Place {
+    pub(super) segment: u64,
+    pub(super) offset: u64,
+    /// The length of the record, including `padding`.
+    pub(super) bytes: u64,
+    pub(super) padding: u64,
+}
+
 /// A range of consecutive entries in one segment.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
@@ -32,11 +45,20 @@ pub(super) struct Extent {
     pub(super) segment: u64,
     /// The offset of the extent in the segment's file, in bytes.
     pub(super) offset: u64,
-    /// The length of the extent, in bytes.
+    /// The length of the extent without `padding`, in bytes.
     pub(super) bytes: u64,
+    /// The padding of the extent's records, in bytes.
+    pub(super) padding: u32,
     /// Whether the extent consists of whole records. If not, it holds some of the entries of one
     /// long record.
     pub(super) whole_records: bool,
+}
+
+impl Extent {
+    /// The length of the extent in its file, in bytes.
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.bytes + u64::from(self.padding)
+    }
 }
 
 /// The extents of all entries of the log, in ascending order of their indices.
@@ -50,7 +72,7 @@ pub(super) struct Positions {
 }
 
 impl Positions {
-    /// The total length of all extents, in bytes.
+    /// The total length of all extents without padding, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -73,32 +95,31 @@ impl Positions {
 
     /// Adds a record. `first` is the index of its first entry, or `None` if the record has no entries.
     /// `entry_offsets` are relative to the start of the record.
-    pub(super) fn append(
-        &mut self,
-        segment: u64,
-        offset: u64,
-        bytes: u64,
-        first: Option<LogIndex>,
-        entry_offsets: &[u32],
-    ) {
+    pub(super) fn append(&mut self, place: Place, first: Option<LogIndex>, entry_offsets: &[u32]) {
+        let Place { segment, offset, .. } = place;
+        let bytes = place.bytes - place.padding;
+        // A record is shorter than 4 GiB.
+        let padding = u32::try_from(place.padding).unwrap_or(u32::MAX);
         let extent_bytes = (self.bytes / EXTENT_SHARE).clamp(EXTENT_BYTES_MIN, EXTENT_BYTES);
         if self.open
             && let Some(last) = self.extents.back_mut()
             && last.whole_records
             && last.segment == segment
-            && last.offset + last.bytes == offset
+            && last.offset + last.file_bytes() == offset
             && last.bytes + bytes <= extent_bytes
+            && u64::from(last.padding) + place.padding <= EXTENT_PADDING_MAX
         {
+            last.padding += padding;
             last.bytes += bytes;
             self.bytes += bytes;
             return;
         }
         let Some(first) = first else { return };
         if bytes <= EXTENT_BYTES {
-            self.push(Extent { first, segment, offset, bytes, whole_records: true });
+            self.push(Extent { first, segment, offset, bytes, padding, whole_records: true });
             return;
         }
-        let ends = entry_offsets.iter().skip(1).map(|end| u64::from(*end)).chain([bytes]);
+        let ends = entry_offsets.iter().skip(1).map(|end| u64::from(*end)).chain([place.bytes]);
         let mut index = first;
         let mut piece: Option<Extent> = None;
         for (start, end) in entry_offsets.iter().map(|start| u64::from(*start)).zip(ends) {
@@ -112,6 +133,7 @@ impl Positions {
                         segment,
                         offset: offset + start,
                         bytes: end - start,
+                        padding: 0,
                         whole_records: false,
                     };
                     if let Some(full) = piece.replace(next) {
@@ -159,6 +181,17 @@ impl Positions {
         }
     }
 
+    /// Moves the extents of a segment that has lost its padding. `moved` maps an old offset to the new one.
+    pub(super) fn pack(&mut self, segment: u64, moved: impl Fn(u64) -> u64) {
+        let first = self.extents.partition_point(|extent| extent.segment < segment);
+        for extent in self.extents.range_mut(first..).take_while(|it| it.segment == segment) {
+            let offset = moved(extent.offset);
+            let bytes = moved(extent.offset + extent.file_bytes()) - offset;
+            self.bytes = self.bytes - extent.bytes + bytes;
+            *extent = Extent { offset, bytes, padding: 0, ..*extent };
+        }
+    }
+
     pub(super) fn clear(&mut self) {
         *self = Positions::default();
     }
@@ -172,11 +205,15 @@ mod tests {
         positions.extents.iter().map(|extent| extent.first.0).collect()
     }
 
+    fn place(offset: u64, bytes: u64) -> Place {
+        Place { segment: 1, offset, bytes, padding: 0 }
+    }
+
     /// Appends records of 1 KiB, with one entry each.
     fn small_records(records: u64) -> Positions {
         let mut positions = Positions::default();
         for i in 0..records {
-            positions.append(1, i * 1024, 1024, Some(LogIndex(i + 1)), &[40]);
+            positions.append(place(i * 1024, 1024), Some(LogIndex(i + 1)), &[40]);
         }
         positions
     }
@@ -202,10 +239,21 @@ mod tests {
     }
 
     #[test]
+    fn padded_records_share_an_extent_and_count_without_padding() {
+        let mut positions = Positions::default();
+        for i in 0..10_000 {
+            let padded = Place { padding: 4000, ..place(i * 4096, 4096) };
+            positions.append(padded, Some(LogIndex(i + 1)), &[4040]);
+        }
+        assert_eq!(positions.bytes(), 10_000 * 96);
+        assert!(positions.extents.len() < 10_000 / 64 + 100);
+    }
+
+    #[test]
     fn long_record_has_several_extents() {
         let mut positions = Positions::default();
         let offsets: Vec<u32> = (0..100).map(|i| 40 + i * 1024).collect();
-        positions.append(1, 64, 40 + 100 * 1024, Some(LogIndex(1)), &offsets);
+        positions.append(place(64, 40 + 100 * 1024), Some(LogIndex(1)), &offsets);
         assert_eq!(firsts(&positions), [1, 65]);
         assert_eq!(positions.bytes(), 100 * 1024);
     }
@@ -216,7 +264,7 @@ mod tests {
         let &[.., before, _, _] = &firsts(&positions)[..] else { panic!("there are many") };
         positions.truncate(LogIndex(before + 10));
         assert_eq!(firsts(&positions).last(), Some(&before));
-        positions.append(1, 10_000 * 1024, 1024, Some(LogIndex(before + 10)), &[40]);
+        positions.append(place(10_000 * 1024, 1024), Some(LogIndex(before + 10)), &[40]);
         assert!(firsts(&positions).ends_with(&[before, before + 10]));
     }
 
@@ -238,7 +286,7 @@ mod tests {
             let mut positions = Positions::default();
             for index in 1..=10 * kept {
                 let offset = index * record_bytes;
-                positions.append(1, offset, record_bytes, Some(LogIndex(index)), &[40]);
+                positions.append(place(offset, record_bytes), Some(LogIndex(index)), &[40]);
                 let Some(start) = index.checked_sub(kept) else { continue };
                 positions.compact(LogIndex(start), LogIndex(index));
                 let more = positions.bytes() - (index - start) * record_bytes;

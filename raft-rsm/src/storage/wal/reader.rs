@@ -1,8 +1,9 @@
 //! Reads entries from the segments, concurrently with writes to the log.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use raft_core::{Entry, LogIndex};
@@ -11,6 +12,7 @@ use super::super::StorageError;
 use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem, read_up_to};
 use super::super::log_state::LogState;
+use super::file_check::LastRecord;
 use super::positions::{Extent, Positions};
 use super::record::{ENTRY_CHECKSUM_BYTES, HEADER_BYTES, Header, check_entry};
 use super::{Replay, segment};
@@ -23,6 +25,11 @@ pub(in super::super) struct LogReader {
     pub(super) fs: Arc<dyn FileSystem>,
     /// This lock is never held during a sync, so reads do not wait for a sync.
     pub(super) view: Mutex<View>,
+    /// `packing.rs` holds this lock exclusively while it replaces a file and moves its positions. It comes after the
+    /// writer's lock, and before `view`.
+    pub(super) files: RwLock<()>,
+    /// See [`Replay::padded`].
+    padded: BTreeMap<u64, Arc<dyn File>>,
 }
 
 /// The durable part of the log, as reads see it.
@@ -30,10 +37,12 @@ pub(super) struct View {
     pub(super) start: LogIndex,
     pub(super) last: LogIndex,
     pub(super) positions: Positions,
+    /// The last record of each segment but the newest.
+    pub(super) closed: Vec<LastRecord>,
 }
 
 impl LogReader {
-    /// Returns a reader for the intact entries of `replay`. Moves `replay.positions` into the reader.
+    /// Returns a reader for the intact entries of `replay`. Moves its positions and open files into the reader.
     pub(in super::super) fn new(
         fs: Arc<dyn FileSystem>,
         dir: PathBuf,
@@ -43,7 +52,26 @@ impl LogReader {
         let range = |state: &LogState| (state.start.last.index, state.terms.last().index);
         let (start, last) = replay.state.as_ref().map(range).unwrap_or_default();
         let positions = std::mem::take(&mut replay.positions);
-        LogReader { dir, owner, fs, view: Mutex::new(View { start, last, positions }) }
+        let closed = std::mem::take(&mut replay.closed);
+        let padded = std::mem::take(&mut replay.padded);
+        let view = Mutex::new(View { start, last, positions, closed });
+        LogReader { dir, owner, fs, view, files: RwLock::default(), padded }
+    }
+
+    /// Keeps the segments from being packed while the result exists.
+    pub(super) fn keep_files(&self) -> RwLockReadGuard<'_, ()> {
+        self.files.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens a file of the data directory. For a segment, the result is the file that the replay has read, even if
+    /// another process has packed the segment since.
+    pub(in super::super) fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        let number = path.file_name().and_then(|name| segment::number(name.to_str()?));
+        let number = number.filter(|_| path.parent() == Some(&self.dir));
+        match number.and_then(|number| self.padded.get(&number)) {
+            Some(file) => Ok(Arc::clone(file)),
+            None => self.fs.open(path),
+        }
     }
 
     /// See [`crate::Storage::read`].
@@ -53,6 +81,7 @@ impl LogReader {
         last: LogIndex,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
+        let _same_files = self.keep_files();
         // All extents (ranges of entries in a file) are looked up under one lock. If the log were
         // truncated between two look-ups, the result could mix entries from before and after the
         // truncation.
@@ -110,7 +139,7 @@ impl LogReader {
     /// compacted.
     fn open_segment(&self, number: u64) -> Result<Option<OpenSegment>, StorageError> {
         let path = segment::path(&self.dir, number);
-        match self.fs.open(&path) {
+        match self.open(&path) {
             Ok(file) => {
                 let header = segment::read_header(file.as_ref(), &path, &self.owner, number)?;
                 Ok(Some(OpenSegment { number, path, file, salt: header.salt }))
@@ -155,7 +184,7 @@ impl Collector {
         let damaged = |offset: usize, problem: &str| {
             StorageError::damaged(path, extent.offset + offset as u64, problem)
         };
-        let len = usize::try_from(extent.bytes)
+        let len = usize::try_from(extent.file_bytes())
             .map_err(|_| damaged(0, "the entry does not fit into memory"))?;
         let mut data = vec![0; len];
         let read = read_up_to(file.as_ref(), &mut data, extent.offset)
@@ -187,6 +216,10 @@ impl Collector {
                     return Err(damaged(offset, &format!("entry {} is missing", self.next)));
                 }
                 let mut input = data.slice(offset + ENTRY_CHECKSUM_BYTES..offset + bytes);
+                if u64::from(extent.padding) > extent.bytes {
+                    // A slice would keep all the padding in memory for as long as the entry exists.
+                    input = Bytes::copy_from_slice(&input);
+                }
                 let entry = decode_entry(&mut input)
                     .map_err(|error| damaged(offset, &error.to_string()))?;
                 self.bytes = self.bytes.saturating_add(entry.cost_bytes());

@@ -19,6 +19,11 @@
 //!   entries, each: checksum (4), entry
 //! ```
 //!
+//! Padding extends a record to whole blocks (`append.rs` says why). It follows the record's last value in postcard,
+//! where every release ignores further bytes. A write without a reset or a compaction has no such value, so it gets a
+//! *filler*: a compaction up to the start of the log, which changes nothing. A filler's padding begins with the byte
+//! 1. All other bytes of padding are zeroes.
+//!
 //! The checksum of each header also covers the *salt*, a random number that is chosen for each segment. A
 //! client does not know the salt, so it cannot send a command whose bytes look like a valid record.
 
@@ -30,9 +35,9 @@ use raft_core::{
 use serde::Serialize;
 
 use super::super::log_state::{LogState, StoredState};
-use super::super::{StorageError, salted_checksum};
+use super::super::{StorageError, append, salted_checksum, zeroes};
 use crate::codec::entry_codec::{
-    ENTRY_HEADER_BYTES, encode_without_command, peek_configuration, peek_entry,
+    ENTRY_HEADER_BYTES, encode_without_command, encoded_entry_len, peek_configuration, peek_entry,
 };
 
 pub(super) const HEADER_BYTES: usize = 32;
@@ -47,6 +52,7 @@ const COMPACT: u8 = 2;
 const HARD_STATE: u8 = 4;
 const STATE: u8 = 8;
 const HARD_STATE_BYTES: usize = 33;
+const FILLER: u8 = 1;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Header {
@@ -136,25 +142,22 @@ impl LongCommands<'_> {
 }
 
 /// Encodes `write` as one record into `out`, which must be empty, but leaves out the long commands. Adds each
-/// entry's offset from the start of the record, in bytes, to `offsets`.
+/// entry's offset from the start of the record, in bytes, to `offsets`. `start` is the start of the log before the
+/// write. Also returns the length of the padding.
 pub(super) fn encode_write<'w>(
     write: &'w Write,
+    start: &SnapshotMeta,
     sequence: u64,
     salt: u64,
     out: &mut Vec<u8>,
     offsets: &mut Vec<u32>,
-) -> Result<LongCommands<'w>, StorageError> {
+) -> Result<(LongCommands<'w>, u64), StorageError> {
     let Write { id: _, reset, compact, entries, hard_state } = write;
-    out.resize(HEADER_BYTES, 0);
-    let flag = |set: bool, flag| if set { flag } else { 0 };
-    out.push(
-        flag(reset.is_some(), RESET)
-            | flag(compact.is_some(), COMPACT)
-            | flag(hard_state.is_some(), HARD_STATE),
-    );
-    for snapshot in [reset, compact].into_iter().flatten() {
-        encode_snapshot_meta(snapshot, out)?;
-    }
+    let last = encode_snapshots(reset.as_ref(), compact.as_ref(), hard_state.is_some(), out)?;
+    let entry_bytes: usize =
+        entries.iter().map(|it| ENTRY_CHECKSUM_BYTES + encoded_entry_len(it)).sum();
+    let rest_bytes = hard_state.map_or(0, |_| HARD_STATE_BYTES) + entry_bytes;
+    let padding = pad(last, start, rest_bytes, out)?;
     if let Some(hard_state) = hard_state {
         encode_hard_state(hard_state, out);
     }
@@ -184,23 +187,107 @@ pub(super) fn encode_write<'w>(
     }
     let payload_len = out.len() - HEADER_BYTES + long.bytes;
     finish(out, payload_len, meta_len, entries.len(), payload, sequence, salt)?;
-    Ok(long)
+    Ok((long, padding as u64))
 }
 
-/// Encodes the first record of a segment into `out`, which must be empty.
+/// Encodes the room for a header, the flags and the snapshots into `out`, which must be empty. Returns the offset of
+/// the last snapshot, if there is one.
+fn encode_snapshots(
+    reset: Option<&SnapshotMeta>,
+    compact: Option<&SnapshotMeta>,
+    has_hard_state: bool,
+    out: &mut Vec<u8>,
+) -> Result<Option<usize>, StorageError> {
+    out.resize(HEADER_BYTES, 0);
+    let flag = |set: bool, flag| if set { flag } else { 0 };
+    out.push(
+        flag(reset.is_some(), RESET)
+            | flag(compact.is_some(), COMPACT)
+            | flag(has_hard_state, HARD_STATE),
+    );
+    let mut last = None;
+    for snapshot in [reset, compact].into_iter().flatten() {
+        last = Some(out.len());
+        encode_snapshot_meta(snapshot, out)?;
+    }
+    Ok(last)
+}
+
+/// Pads the snapshot at the offset `last` in `out`, or else a filler, so that the record fills whole blocks once
+/// `rest_bytes` have followed. Returns the number of added bytes.
+fn pad(
+    last: Option<usize>,
+    start: &SnapshotMeta,
+    rest_bytes: usize,
+    out: &mut Vec<u8>,
+) -> Result<usize, StorageError> {
+    let before = out.len();
+    if append::padding_bytes(before + rest_bytes) == 0 {
+        return Ok(0);
+    }
+    if last.is_none() {
+        out[HEADER_BYTES] |= COMPACT;
+        encode_snapshot_meta(start, out)?;
+        out.push(FILLER);
+    }
+    let padded = out.len() + append::padding_bytes(out.len() + rest_bytes);
+    zeroes::resize(out, padded);
+    store_length(out, last.unwrap_or(before))?;
+    Ok(padded - before)
+}
+
+/// Encodes `record` without its padding into `out`, which must be empty. `header` and `bytes` are those from which
+/// the record was decoded.
+pub(super) fn encode_packed(
+    header: &Header,
+    record: &Record,
+    bytes: &[u8],
+    salt: u64,
+    out: &mut Vec<u8>,
+) -> Result<(), StorageError> {
+    match &record.meta {
+        Meta::State(state) => encode_stored_state(state, out)?,
+        Meta::Write { reset, compact, hard_state } => {
+            encode_snapshots(reset.as_ref(), compact.as_ref(), hard_state.is_some(), out)?;
+            if let Some(hard_state) = hard_state {
+                encode_hard_state(hard_state, out);
+            }
+        }
+    }
+    let meta_len = out.len() - HEADER_BYTES;
+    let mut payload = crc32fast::Hasher::new();
+    payload.update(&out[HEADER_BYTES..]);
+    for offset in &record.offsets {
+        payload.update(&bytes[*offset as usize..][..ENTRY_CHECKSUM_BYTES]);
+    }
+    out.extend_from_slice(&bytes[HEADER_BYTES + header.meta_len as usize..]);
+    let payload_len = out.len() - HEADER_BYTES;
+    finish(out, payload_len, meta_len, record.entries.len(), payload, header.sequence, salt)
+}
+
+fn encode_stored_state(state: &LogState, out: &mut Vec<u8>) -> Result<(), StorageError> {
+    out.resize(HEADER_BYTES, 0);
+    out.push(STATE);
+    encode_postcard(&StoredState::of(state), out)
+}
+
+/// Encodes the first record of a segment into `out`, which must be empty. The record will begin at `offset`. Returns
+/// the length of the padding.
 pub(super) fn encode_state(
     state: &LogState,
     sequence: u64,
     salt: u64,
+    offset: usize,
     out: &mut Vec<u8>,
-) -> Result<(), StorageError> {
-    out.resize(HEADER_BYTES, 0);
-    out.push(STATE);
-    encode_postcard(&StoredState::of(state), out)?;
+) -> Result<u64, StorageError> {
+    encode_stored_state(state, out)?;
+    let padding = append::padding_bytes(offset + out.len());
+    zeroes::resize(out, out.len() + padding);
     let mut payload = crc32fast::Hasher::new();
     payload.update(&out[HEADER_BYTES..]);
     let meta_len = out.len() - HEADER_BYTES;
-    finish(out, meta_len, meta_len, 0, payload, sequence, salt)
+    finish(out, meta_len, meta_len, 0, payload, sequence, salt)?;
+    Ok(padding as u64)
 }
 
 fn finish(
@@ -246,6 +333,8 @@ pub(super) struct Record {
     pub(super) configurations: Vec<(LogIndex, Configuration)>,
     /// The offset of each entry from the start of the record, in bytes.
     pub(super) offsets: Vec<u32>,
+    /// The length of the padding, including a filler, in bytes.
+    pub(super) padding: u64,
 }
 
 /// Decodes the whole record in `bytes`, and verifies all of its checksums. The caller has decoded
@@ -289,8 +378,9 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
     {
         return Err(at(0, "the checksum of the record is wrong"));
     }
-    let meta = decode_meta(meta).ok_or_else(|| at(HEADER_BYTES, "the meta cannot be decoded"))?;
-    Ok(Record { meta, entries, configurations, offsets })
+    let (meta, padding) =
+        decode_meta(meta).ok_or_else(|| at(HEADER_BYTES, "the meta cannot be decoded"))?;
+    Ok(Record { meta, entries, configurations, offsets, padding: padding as u64 })
 }
 
 /// Verifies the checksum of the entry at the front of `bytes`. Other data may follow the entry. Returns the
@@ -318,37 +408,53 @@ fn check_entry_with(
     Ok((id, ENTRY_CHECKSUM_BYTES + len))
 }
 
-fn decode_meta(mut meta: &[u8]) -> Option<Meta> {
+/// Also returns the length of the padding.
+fn decode_meta(mut meta: &[u8]) -> Option<(Meta, usize)> {
     let flags = take(&mut meta, 1)?[0];
     if flags == STATE {
-        return postcard::from_bytes::<StoredState>(meta).ok()?.into_state().map(Meta::State);
+        let (state, padding) = postcard::take_from_bytes::<StoredState>(meta).ok()?;
+        return Some((Meta::State(state.into_state()?), padding.len()));
     }
     if flags & !(RESET | COMPACT | HARD_STATE) != 0 {
         return None;
     }
+    let mut padding_bytes = 0;
     let mut snapshot = |flag| {
-        if flags & flag == 0 { Some(None) } else { decode_snapshot_meta(&mut meta).map(Some) }
+        if flags & flag == 0 {
+            return Some(None);
+        }
+        let before = meta.len();
+        let (snapshot, padding) = decode_snapshot_meta(&mut meta)?;
+        let is_filler = padding.first() == Some(&FILLER);
+        padding_bytes += if is_filler { before - meta.len() } else { padding.len() };
+        Some((!is_filler).then_some(snapshot))
     };
     let reset = snapshot(RESET)?;
     let compact = snapshot(COMPACT)?;
     let hard_state =
         if flags & HARD_STATE == 0 { None } else { Some(decode_hard_state(&mut meta)?) };
-    meta.is_empty().then_some(Meta::Write { reset, compact, hard_state })
+    meta.is_empty().then_some((Meta::Write { reset, compact, hard_state }, padding_bytes))
 }
 
 fn encode_snapshot_meta(snapshot: &SnapshotMeta, out: &mut Vec<u8>) -> Result<(), StorageError> {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     encode_postcard(snapshot, out)?;
+    store_length(out, start)
+}
+
+/// Fills the four bytes at `start` with the number of bytes that follow them.
+fn store_length(out: &mut [u8], start: usize) -> Result<(), StorageError> {
     let len = u32::try_from(out.len() - start - 4).map_err(too_long)?;
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
     Ok(())
 }
 
-fn decode_snapshot_meta(meta: &mut &[u8]) -> Option<SnapshotMeta> {
+/// Also returns the padding after the snapshot.
+fn decode_snapshot_meta<'m>(meta: &mut &'m [u8]) -> Option<(SnapshotMeta, &'m [u8])> {
     let len = take(meta, 4)?.get_u32_le();
     let snapshot = take(meta, usize::try_from(len).ok()?)?;
-    postcard::from_bytes(snapshot).ok()
+    postcard::take_from_bytes(snapshot).ok()
 }
 
 /// Appends `value` to `out`. This is not expected to fail, because `out` grows as needed.
@@ -386,102 +492,4 @@ fn take<'a>(bytes: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
 }
 
 #[cfg(test)]
-mod tests {
-    use raft_core::{Entry, WriteId};
-
-    use super::*;
-
-    const SALT: u64 = 0x1234_5678_9abc_def0;
-
-    fn snapshot(index: u64) -> SnapshotMeta {
-        let configuration = Configuration::new([NodeId(1), NodeId(2)], [NodeId(3)]);
-        SnapshotMeta { last: EntryId::new(Term(2), LogIndex(index)), configuration }
-    }
-
-    fn write() -> Write {
-        let entry =
-            |index, len| Entry::command(EntryId::new(Term(3), LogIndex(index)), vec![7; len]);
-        Write {
-            id: WriteId(1),
-            reset: Some(snapshot(4)),
-            compact: Some(snapshot(5)),
-            entries: vec![entry(6, 0), entry(7, 100)].into(),
-            hard_state: Some(HardState {
-                term: Term(3),
-                vote: Some(Vote { candidate: NodeId(2), incarnation: Incarnation(7) }),
-                commit: LogIndex(6),
-            }),
-        }
-    }
-
-    fn encoded() -> Vec<u8> {
-        let mut out = Vec::new();
-        encode_write(&write(), 9, SALT, &mut out, &mut Vec::new()).unwrap();
-        out
-    }
-
-    #[test]
-    fn encoded_write_is_decoded_unchanged() {
-        let bytes = encoded();
-        let header = Header::decode(&bytes, SALT).unwrap();
-        assert_eq!((header.sequence, header.record_bytes()), (9, bytes.len() as u64));
-        let record = decode_record(&header, &bytes).unwrap();
-        let Write { reset, compact, entries, hard_state, id: _ } = write();
-        assert_eq!(record.meta, Meta::Write { reset, compact, hard_state });
-        assert_eq!(record.entries, entries.iter().map(|entry| entry.id).collect::<Vec<_>>());
-        assert_eq!(u64::from(record.offsets[0]), header.entries_offset());
-    }
-
-    #[test]
-    fn long_commands_are_part_of_the_record_without_a_copy() {
-        let lengths =
-            [LONG_COMMAND_BYTES_MIN, 100, 2 * LONG_COMMAND_BYTES_MIN, LONG_COMMAND_BYTES_MIN];
-        let entry =
-            |(len, index)| Entry::command(EntryId::new(Term(3), LogIndex(index)), vec![7; len]);
-        let write = Write { entries: lengths.into_iter().zip(6..).map(entry).collect(), ..write() };
-        let mut buffer = Vec::new();
-        let mut offsets = Vec::new();
-        let long = encode_write(&write, 9, SALT, &mut buffer, &mut offsets).unwrap();
-        assert!(buffer.len() < LONG_COMMAND_BYTES_MIN);
-
-        let bytes = long.parts(&buffer).concat();
-        let header = Header::decode(&bytes, SALT).unwrap();
-        assert_eq!(header.record_bytes(), (buffer.len() + long.bytes) as u64);
-        let record = decode_record(&header, &bytes).unwrap();
-        assert_eq!(record.entries.len(), lengths.len());
-        assert_eq!(record.offsets, offsets);
-    }
-
-    #[test]
-    fn encoded_segment_state_is_decoded_unchanged() {
-        let mut terms = raft_core::TermRuns::new(snapshot(4).last);
-        for term in [2, 2, 5] {
-            assert!(terms.push(Term(term)));
-        }
-        let hard_state = HardState { term: Term(5), vote: None, commit: LogIndex(6) };
-        let configurations = vec![(LogIndex(6), snapshot(5).configuration)];
-        let state = LogState { hard_state, start: snapshot(4), terms, configurations };
-        let mut bytes = Vec::new();
-        encode_state(&state, 9, SALT, &mut bytes).unwrap();
-        let header = Header::decode(&bytes, SALT).unwrap();
-        let record = decode_record(&header, &bytes).unwrap();
-        assert_eq!(record.meta, Meta::State(state));
-    }
-
-    #[test]
-    fn record_checksums_detect_every_flipped_bit() {
-        let good = encoded();
-        for bit in 0..good.len() * 8 {
-            let mut bytes = good.clone();
-            bytes[bit / 8] ^= 1 << (bit % 8);
-            let noticed = Header::decode(&bytes, SALT)
-                .is_none_or(|header| decode_record(&header, &bytes).is_err());
-            assert!(noticed, "bit {bit}");
-        }
-    }
-
-    #[test]
-    fn record_header_with_another_salt_is_rejected() {
-        assert_eq!(Header::decode(&encoded(), SALT + 1), None);
-    }
-}
+mod tests;

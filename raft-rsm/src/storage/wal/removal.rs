@@ -6,7 +6,7 @@
 //! would report as damage.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::super::background::{Freeing, LogTraffic};
@@ -24,6 +24,7 @@ pub(super) struct Removal {
     oldest: Mutex<Option<u64>>,
     /// The number of the first segment that must stay.
     needed: AtomicU64,
+    is_stopped: AtomicBool,
     /// The error from a failed removal. A removal on another thread cannot return its error to the caller, so
     /// the error is kept here until `check` returns it.
     error: Mutex<Option<StorageError>>,
@@ -37,6 +38,7 @@ impl Removal {
             dir,
             oldest: Mutex::new(Some(oldest)),
             needed: AtomicU64::new(oldest),
+            is_stopped: AtomicBool::new(false),
             error: Mutex::default(),
         })
     }
@@ -79,8 +81,20 @@ impl Removal {
     /// Cancels the pending removals, and waits for the one that is in progress. Afterwards it is safe for
     /// another process to use the directory.
     pub(super) fn stop(&self) {
+        self.is_stopped.store(true, Ordering::SeqCst);
         self.needed.store(0, Ordering::SeqCst);
         drop(lock(&self.oldest));
+    }
+
+    /// Runs `work` while no segment is removed, unless the log has stopped. [`Removal::finish`] and [`Removal::stop`]
+    /// wait for it, and [`Removal::check`] returns its error.
+    pub(super) fn between_removals(&self, work: impl FnOnce() -> Result<(), StorageError>) {
+        let _oldest = lock(&self.oldest);
+        if !self.is_stopped.load(Ordering::SeqCst)
+            && let Err(error) = work()
+        {
+            *lock(&self.error) = Some(error);
+        }
     }
 
     /// Without `freeing`, the space of each segment is freed at once.

@@ -7,6 +7,7 @@
 //! Suppose that a starting node truncated the log at any bad record. One flipped bit would then silently
 //! remove acknowledged entries, and the node could help to elect a leader that lacks them.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -15,13 +16,17 @@ use raft_core::{EntryId, LogIndex};
 use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem, empty_if_missing};
 use super::super::log_state::LogState;
+use super::super::replacement::replace_with_copy;
 use super::super::{DataFile, StorageError, append};
 use super::file_check::LastRecord;
-use super::positions::Positions;
+use super::positions::{Place, Positions};
 use super::record::{self, Header, Meta, Record, decode_record};
 use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
 use super::sync_marker::SyncMarker;
 use super::window::Window;
+
+/// The greatest number of files in [`Replay::padded`].
+const PADDED_FILES_MAX: usize = 32;
 
 /// The result of reading the log. During the read, it describes the records that were read so far.
 #[derive(Default)]
@@ -38,6 +43,9 @@ pub(in super::super) struct Replay {
     pub(super) tail: Option<Tail>,
     /// The last record of each segment that precedes the segment of `tail`.
     pub(super) closed: Vec<LastRecord>,
+    /// The newest segments with padding, by number. They stay open for a backup or an inspection, because a node in
+    /// another process may replace them with packed files, in which the positions differ.
+    pub(super) padded: BTreeMap<u64, Arc<dyn File>>,
     /// The first damage. The records after it are not read.
     pub(in super::super) damage: Option<StorageError>,
 }
@@ -56,24 +64,54 @@ impl Tail {
     ///
     /// `was_synced` is `true` if the sync marker points to the last record. Otherwise that record may exist
     /// only in the page cache, so it is written again before the sync. `append.rs` gives the reason.
-    pub(super) fn settle(&self, was_synced: bool) -> Result<u64, StorageError> {
-        let Tail { file, path, last: LastRecord { offset, end, .. }, .. } = self;
+    pub(super) fn settle(
+        &mut self,
+        fs: &dyn FileSystem,
+        was_synced: bool,
+    ) -> Result<u64, StorageError> {
+        let LastRecord { offset, end, .. } = self.last;
         if self.torn {
-            tracing::warn!(path = %path.display(), offset = end, "removed a torn record from the end of the log");
+            tracing::warn!(path = %self.path.display(), offset = end, "removed a torn record from the end of the log");
         }
         // An earlier start may have cut a torn record off, and then failed to sync. A power failure could bring
         // that record back when this segment is no longer the last one, where it counts as damage.
-        let may_be_cut = file.len_bytes().map_err(StorageError::io("read", path))? == *end;
-        if self.torn || may_be_cut {
-            file.set_len(*end).map_err(StorageError::io("cut", path))?;
+        let must_cut = self.torn || self.len_bytes()? == end;
+        // The first record was synced before the segment got its name.
+        let must_write = !was_synced && offset > RECORDS_OFFSET;
+        let touches_records = must_write || (must_cut && !append::begins_block(end));
+        if touches_records && self.replace(fs)? {
+            return Ok(end);
         }
-        if !was_synced {
-            let mut window = Window::new(file.as_ref(), path, *end);
-            let record = window.read(*offset, end - offset)?;
-            append::write_last_record_again(file.as_ref(), record, *offset, path)?;
+        let Tail { file, path, .. } = &*self;
+        if must_cut {
+            file.set_len(end).map_err(StorageError::io("cut", path))?;
+        }
+        if must_write {
+            let mut window = Window::new(file.as_ref(), path, end);
+            let record = window.read(offset, end - offset)?;
+            append::write_last_record_again(file.as_ref(), record, offset, path)?;
         }
         file.sync().map_err(StorageError::io("sync", path))?;
-        file.len_bytes().map_err(StorageError::io("read", path))
+        self.len_bytes()
+    }
+
+    /// Durably removes all bytes after the last intact record.
+    pub(super) fn cut(&mut self, fs: &dyn FileSystem) -> Result<(), StorageError> {
+        if !append::begins_block(self.last.end) && self.replace(fs)? {
+            return Ok(());
+        }
+        let cut = self.file.set_len(self.last.end).and_then(|()| self.file.sync());
+        cut.map_err(StorageError::io("cut", &self.path))
+    }
+
+    /// Replaces the segment with a durable copy of its intact records. Returns `false` if the old file stays.
+    fn replace(&mut self, fs: &dyn FileSystem) -> Result<bool, StorageError> {
+        let copy = replace_with_copy(fs, &*self.file, &self.path, self.last.end, &[])?;
+        Ok(copy.map(|copy| self.file = copy).is_some())
+    }
+
+    fn len_bytes(&self) -> Result<u64, StorageError> {
+        self.file.len_bytes().map_err(StorageError::io("read", &self.path))
     }
 }
 
@@ -143,12 +181,18 @@ impl Replay {
             let header = segment::read_header(file.as_ref(), &path, owner, number)?;
             let offset = RECORDS_OFFSET;
             let end = RECORDS_OFFSET;
-            let last = LastRecord { segment: number, salt: header.salt, offset, end };
+            let last = LastRecord { segment: number, salt: header.salt, offset, end, padding: 0 };
             let mut tail = Tail { last, file, path, torn: false };
             let read = self.segment(&header, &mut tail);
             if tail.last.end > RECORDS_OFFSET {
                 let last = self.state.as_ref().map(|state| state.terms.last()).unwrap_or_default();
                 self.files.push(DataFile { path: tail.path.clone(), bytes: tail.last.end, last });
+                if tail.last.padding > 0 {
+                    self.padded.insert(number, Arc::clone(&tail.file));
+                }
+                if self.padded.len() > PADDED_FILES_MAX {
+                    self.padded.pop_first();
+                }
                 if let Some(previous) = self.tail.replace(tail) {
                     self.closed.push(previous.last);
                 }
@@ -179,13 +223,15 @@ impl Replay {
                 Err(bad) => break bad,
             };
             let is_first = offset == RECORDS_OFFSET;
-            if let Err(problem) = self.apply(header.number, offset, bytes, record, is_first) {
+            let place = Place { segment: header.number, offset, bytes, padding: record.padding };
+            if let Err(problem) = self.apply(place, record, is_first) {
                 // The record may have been partly applied, so the state can no longer be trusted.
                 self.state = None;
                 return Err(StorageError::damaged(path, offset, &problem));
             }
             tail.last.offset = offset;
             tail.last.end = offset + bytes;
+            tail.last.padding += place.padding;
         };
         let damaged = |problem: &str| Err(StorageError::damaged(path, bad.offset, problem));
         let is_last = self.numbers.last() == Some(&header.number);
@@ -264,15 +310,8 @@ impl Replay {
         Ok(())
     }
 
-    fn apply(
-        &mut self,
-        segment: u64,
-        offset: u64,
-        bytes: u64,
-        record: Record,
-        is_first: bool,
-    ) -> Result<(), String> {
-        let Record { meta, entries, configurations, offsets } = record;
+    fn apply(&mut self, place: Place, record: Record, is_first: bool) -> Result<(), String> {
+        let Record { meta, entries, configurations, offsets, padding: _ } = record;
         self.next_sequence = self.next_sequence.and_then(|sequence| sequence.checked_add(1));
         let (reset, compact, hard_state) = match meta {
             Meta::State(stored) => {
@@ -316,7 +355,7 @@ impl Replay {
         if let Some(hard_state) = hard_state {
             state.set_hard_state(hard_state)?;
         }
-        self.positions.append(segment, offset, bytes, first, &offsets);
+        self.positions.append(place, first, &offsets);
         Ok(())
     }
 }

@@ -72,7 +72,7 @@ pub(crate) fn is_temporary(name: &str) -> bool {
 }
 
 /// Removes unfinished segments, and makes the names of the other segments durable.
-pub(super) fn remove_unfinished(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+pub(crate) fn remove_unfinished(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
     for path in names.iter().filter(|name| is_temporary(name)).map(|name| dir.join(name)) {
         fs.remove(&path).map_err(StorageError::io("remove", &path))?;
@@ -93,7 +93,7 @@ pub(super) fn remove(
     Ok(unlinked)
 }
 
-pub(super) fn temporary_path(dir: &Path, number: u64) -> PathBuf {
+pub(crate) fn temporary_path(dir: &Path, number: u64) -> PathBuf {
     path(dir, number).with_extension(&TEMPORARY_SUFFIX[1..])
 }
 
@@ -117,7 +117,7 @@ pub(super) fn create(
     let path = path(dir, number);
     let salt = runtime.random();
     let mut bytes = Vec::new();
-    encode_state(state, first_sequence, salt, &mut bytes)?;
+    let padding = encode_state(state, first_sequence, salt, HEADER_BYTES, &mut bytes)?;
     let header = encode_header(identity, SegmentHeader { number, first_sequence, salt });
     bytes.splice(..0, header);
     let (file, temporary) = match spare {
@@ -133,7 +133,7 @@ pub(super) fn create(
     append::rename(fs, &temporary, &path)?;
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
     let end = bytes.len() as u64;
-    Ok((file, path, LastRecord { segment: number, salt, offset: RECORDS_OFFSET, end }))
+    Ok((file, path, LastRecord { segment: number, salt, offset: RECORDS_OFFSET, end, padding }))
 }
 
 fn encode_header(identity: &Identity, header: SegmentHeader) -> [u8; HEADER_BYTES] {

@@ -10,9 +10,9 @@ use raft_sim::disk::Speed;
 
 use super::harness::{Harness, MS, SECOND, run};
 
-const COMMAND_BYTES: usize = 200;
-const LOG_BYTES: u64 = 2000;
-const IMAGE_BYTES: usize = 100_000;
+const COMMAND_BYTES: usize = 2000;
+const LOG_BYTES: u64 = 20_000;
+const IMAGE_BYTES: usize = 1_000_000;
 const STUB_BYTES: u64 = 1;
 
 /// Counts commands. Its image is much larger than the log between two saves.

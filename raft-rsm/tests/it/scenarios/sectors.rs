@@ -85,9 +85,7 @@ fn outcomes(seeds: Range<u64>, failure: Failure) -> BTreeMap<Outcome, u64> {
     let outcomes = Arc::new(Mutex::new(BTreeMap::new()));
     for seed in seeds {
         let outcomes = Arc::clone(&outcomes);
-        // Only election safety is checked, because the other checkers would report each entry that
-        // a disk has destroyed.
-        let simulation = Simulation::new(seed).nodes(3).watched_by(&["election safety"]);
+        let simulation = Simulation::new(seed).nodes(3);
         let report = simulation.machine(Counter::default).scenario(
             |setup| setup.options.verify_start = failure.verify_start,
             |cluster| async move {
@@ -100,16 +98,13 @@ fn outcomes(seeds: Range<u64>, failure: Failure) -> BTreeMap<Outcome, u64> {
     std::mem::take(&mut outcomes.lock().unwrap())
 }
 
-/// In its long form and with `--nocapture`, this test prints the figures of docs/storage.md.
 #[test]
-fn destroyed_sector_loses_no_command_if_the_peers_decide() {
-    for (late, verify_start) in [(0, true), (3, true), (0, false), (3, false)] {
+fn destroyed_sector_loses_no_command_and_blocks_no_start() {
+    for (late, verify_start) in [(0, true), (3, true), (0, false), (3, false), (1000, false)] {
         let failure = Failure { destroys_sector: true, late: late * SECOND, verify_start };
         let outcomes = outcomes(test_support::seeds(0..40), failure);
         println!("{failure:?}: {outcomes:?}");
-        if verify_start {
-            assert!(!outcomes.contains_key(&Outcome::Lost), "{failure:?}: {outcomes:?}");
-        }
+        assert!(outcomes.keys().eq([&Outcome::Kept]), "{failure:?}: {outcomes:?}");
     }
 }
 

@@ -161,7 +161,10 @@ fn check_notices_overwritten_log_after_further_writes() {
                 true => empty(&node.path(&node.last_segment())),
                 false => copy(&node.path("old"), &node.path("data")),
             }
-            (11..11 + more).for_each(|index| node.append(index));
+            // A write that packs the overwritten segment finds the damage before the check does.
+            let written =
+                (11..11 + more).try_for_each(|index| block_on(node.storage.write(append(index))));
+            assert!(matches!(written, Ok(()) | Err(StorageError::Damaged { .. })), "{written:?}");
             assert!(node.check().is_err(), "{more} more writes, cut: {is_cut}");
         }
     }
@@ -286,6 +289,8 @@ fn error_of_the_operating_system_names_a_remedy() {
         disk.fail("sync", kind);
         let running = block_on(storage.write(append(1))).unwrap_err();
         disk.kill();
+        // This start copies the segment with the unsynced record. A full disk is no error in that step.
+        drop(storage_stand::open(&disk, &options).unwrap());
         disk.fail("sync", kind);
         for error in [running, storage_stand::open(&disk, &options).unwrap_err()] {
             assert!(with_causes(&error).contains(remedy), "{}", with_causes(&error));

@@ -4,9 +4,11 @@ use std::io::Write as _;
 
 use super::*;
 
-/// Options with a reserve of 16 KiB.
+const RESERVE_BYTES: usize = 128 * 1024;
+
+/// Options with a reserve of [`RESERVE_BYTES`].
 fn large() -> FileStorageOptions {
-    FileStorageOptions { segment_bytes: 256 * 1024, ..options() }
+    FileStorageOptions { segment_bytes: 16 * RESERVE_BYTES as u64, ..options() }
 }
 
 fn start(disk: &TestDisk, peer: &Peer) -> Result<FileStorage, ServeError> {
@@ -49,7 +51,26 @@ fn each_kind_of_start_takes_a_part_of_the_reserve() {
         change(&disk);
         disk.set_free_bytes(Some(0));
         check(&start(&disk, &peer).unwrap());
-        assert!((8 * 1024..16 * 1024).contains(&reserve(&disk).len()));
+        assert!((RESERVE_BYTES / 2..RESERVE_BYTES).contains(&reserve(&disk).len()));
+    }
+}
+
+#[test]
+fn least_reserve_suffices_to_start_vote_and_lead() {
+    let (disk, peer) = stopped();
+    block_on(super::start(&disk, &peer).unwrap().room_bytes());
+    // Without the marker, the start must write the last record again.
+    disk.put(&options().dir.join("synced"), &[]);
+    disk.set_free_bytes(Some(0));
+    let storage = super::start(&disk, &peer).unwrap();
+    assert_eq!(block_on(storage.room_bytes()), Some(0));
+    for round in 1..=3 {
+        let term = Term(TERM.0 + round);
+        let hard_state = Some(HardState { term, vote: None, commit: LogIndex(LAST) });
+        let first = Entry::command(EntryId::new(term, LogIndex(LAST + round)), "");
+        for write in [Write { hard_state, ..write_of(Vec::new()) }, write_of(vec![first])] {
+            futures::FutureExt::now_or_never(storage.write(write)).unwrap().unwrap();
+        }
     }
 }
 
@@ -57,7 +78,7 @@ fn each_kind_of_start_takes_a_part_of_the_reserve() {
 fn start_does_not_rewrite_a_record_that_was_synced() {
     let (disk, peer) = full();
     disk.set_free_bytes(None);
-    let entries = vec![Entry::command(entry(LAST + 1).id, vec![7; 20_000])].into();
+    let entries = vec![Entry::command(entry(LAST + 1).id, vec![7; 160_000])].into();
     block_on(start(&disk, &peer).unwrap().write(Write { entries, ..append(0) })).unwrap();
     disk.set_free_bytes(Some(0));
     let restored = block_on(start(&disk, &peer).unwrap().load()).unwrap();
@@ -76,29 +97,29 @@ fn start_removes_an_unfinished_snapshot_before_the_reserve() {
     disk.kill();
     disk.set_free_bytes(Some(0));
     check(&start(&disk, &peer).unwrap());
-    assert_eq!(reserve(&disk).len(), 16 * 1024);
+    assert_eq!(reserve(&disk).len(), RESERVE_BYTES);
 }
 
 #[test]
 fn repair_without_room_for_its_copies_changes_nothing() {
     let (disk, peer) = full();
     let path = last_segment(&disk);
-    disk.put(&path, &[disk.contents(&path), vec![0; 20_000]].concat());
+    disk.put(&path, &[disk.contents(&path), vec![0; 160_000]].concat());
     damage(&disk, "command 12");
     let before = (files(&disk), reserve(&disk));
     let error = raft_rsm::with_causes(&start(&disk, &peer).unwrap_err());
     assert!(error.contains("the copies of the damaged files need"), "{error}");
     assert!((files(&disk), reserve(&disk)) == before);
-    disk.set_free_bytes(Some(20_000));
+    disk.set_free_bytes(Some(160_000));
     assert_eq!(check(&start(&disk, &peer).unwrap()), Some(11));
 }
 
-/// The room ends at each byte in turn: in the record, the sync marker, or the new identity.
+/// The room ends in the record, or at each byte of the sync marker and the new identity in turn.
 #[test]
 fn write_that_ends_a_repair_goes_on_wherever_room_ends() {
     let (damaged, peer) = full();
     damage(&damaged, "command 12");
-    for free_bytes in 0..300 {
+    for free_bytes in (0..20).chain(BLOCK_BYTES as u64 - 20..BLOCK_BYTES as u64 + 200) {
         let disk = damaged.copy(0);
         let storage = start(&disk, &peer).unwrap();
         // The end of the repair frees the copies, but another program may take their space.
@@ -118,9 +139,9 @@ fn write_that_ends_a_repair_goes_on_wherever_room_ends() {
 fn reserve_of_zeroes_is_replaced_by_incompressible_bytes() {
     let (disk, peer) = full();
     disk.set_free_bytes(None);
-    disk.put(&options().dir.join("reserve"), &[0; 16 * 1024]);
+    disk.put(&options().dir.join("reserve"), &vec![0; RESERVE_BYTES]);
     block_on(start(&disk, &peer).unwrap().room_bytes());
     let reserve = reserve(&disk);
     let words: std::collections::BTreeSet<_> = reserve.chunks(8).collect();
-    assert_eq!(words.len(), 16 * 1024 / 8);
+    assert_eq!(words.len(), RESERVE_BYTES / 8);
 }

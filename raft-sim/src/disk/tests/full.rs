@@ -122,8 +122,8 @@ fn writes_into_spare_files_survive_each_crash() {
 fn zeroes_are_written_only_while_records_are_short() {
     let disk = Disk::new(Random::new(0));
     let options = FileStorageOptions {
-        segment_bytes: 64 * 1024,
-        preallocate_bytes: 4096,
+        segment_bytes: 1024 * 1024,
+        preallocate_bytes: 64 * 1024,
         ..FileStorageOptions::new("/data", ClusterId(7), NodeId(1))
     };
     let runtime = Arc::new(GrowingDisk(disk.clone()));
@@ -131,20 +131,20 @@ fn zeroes_are_written_only_while_records_are_short() {
     let storage = block_on(created).unwrap();
     block_on(storage.load_partial()).unwrap();
     let mut indexes = (1..).map(LogIndex);
-    // Appends 400 kB of commands, one in each record, whose sizes cycle through `lengths`. Returns the bytes
-    // written to the disk as a percentage of the 400 kB.
+    // Appends 6.4 MB of commands, one in each record, whose sizes cycle through `lengths`. Returns the bytes
+    // written to the disk as a percentage of the 6.4 MB.
     let mut percent_written = |lengths: &[usize]| {
         let before = disk.counters().written_bytes;
-        for length in lengths.repeat(400_000 / lengths.iter().sum::<usize>()) {
+        for length in lengths.repeat(6_400_000 / lengths.iter().sum::<usize>()) {
             let id = EntryId::new(Term(1), indexes.next().unwrap());
             let entries = vec![Entry::command(id, vec![1; length])].into();
             let write =
                 Write { id: WriteId(0), reset: None, compact: None, entries, hard_state: None };
             block_on(storage.write(write)).unwrap();
         }
-        (disk.counters().written_bytes - before) / 4000
+        (disk.counters().written_bytes - before) / 64_000
     };
-    let mixed = percent_written(&[100, 3900]);
-    let short = percent_written(&[400]);
+    let mixed = percent_written(&[3900, 61_000]);
+    let short = percent_written(&[7900]);
     assert!(mixed < 115 && short > 200, "{mixed} % and {short} %");
 }

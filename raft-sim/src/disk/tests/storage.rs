@@ -136,7 +136,7 @@ fn live(seed: u64, lie: Option<Lie>) -> Result<DiskCounters, String> {
     let disk = Disk::new(random.fork("disk"));
     let mut options = options();
     options.segment_bytes = random.within(200..6000);
-    options.preallocate_bytes = random.within(0..3) * 1000;
+    options.preallocate_bytes = random.within(0..3) * 35_000;
     let mut storage = create(&disk, &options, configuration()).unwrap();
     disk.lie(lie);
     let mut model = Model::of(&storage);

@@ -81,7 +81,7 @@ impl Story<'_> {
         let status = status.status();
         let all = status.log_bytes;
         let live = status.log_live_bytes;
-        let slack = (self.world.setup.segment_bytes / 16).max(1024);
+        let slack = (self.world.setup.segment_bytes / 16).max(64 * 1024);
         match status.room_bytes > 0 || all <= live + live / 2 + slack {
             true => Ok(()),
             false => {

@@ -23,7 +23,7 @@ use crate::sync::lock;
 use crate::testing::fakes::{Hooked, Inline};
 use crate::{Runtime, Storage};
 
-pub(super) const SEGMENT_BYTES: u64 = 700;
+pub(super) const SEGMENT_BYTES: u64 = super::super::SEGMENT_BYTES_MIN;
 pub(super) const LABEL: &[u8] = b"replica";
 const GROUPS: u64 = 3;
 

@@ -13,7 +13,7 @@ use super::followers::Followers;
 use crate::options::Options;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
-use crate::storage::reserve::known_room;
+use crate::storage::reserve::{BLOCK_BYTES, known_room};
 use crate::storage::room::Claim;
 
 const MEASURE_EACH: Duration = Duration::from_millis(500);
@@ -111,7 +111,8 @@ impl DiskSpace {
     }
 
     pub(super) fn written(&mut self, bytes: u64) {
-        self.written_bytes = self.written_bytes.saturating_add(bytes);
+        // A storage may pad each write to whole blocks.
+        self.written_bytes = self.written_bytes.saturating_add(bytes.next_multiple_of(BLOCK_BYTES));
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
         self.follow_shared_room();
     }
