@@ -45,6 +45,18 @@ const DETAILS: &str = "
         || ', on delete ' || key.on_delete || ', on update ' || key.on_update
         FROM tables, pragma_foreign_key_list(tables.name) AS key";
 
+/// Without one of these constraints, a command has other effects than under the migrations. A check or a default
+/// can be written in many ways, so only its presence counts.
+const CONSTRAINTS: &str = "
+    SELECT 'not null on ' || name || ' of ' || owner FROM columns WHERE \"notnull\" AND NOT pk
+    UNION SELECT 'default for ' || name || ' of ' || owner FROM columns WHERE lower(dflt_value) <> 'null'
+    UNION SELECT 'foreign key from ' || key.\"from\" || ' of ' || tables.name || ' to ' || key.\"table\"
+        || replace(', on delete ' || key.on_delete || ', on update ' || key.on_update, 'RESTRICT', 'NO ACTION')
+        FROM tables, pragma_foreign_key_list(tables.name) AS key";
+
+/// A primary key serves in place of these constraints.
+const IMPLIED: &str = "SELECT 'not null on ' || name || ' of ' || owner FROM columns WHERE pk";
+
 /// The facts about one schema, in lower case.
 pub(crate) struct Outline {
     /// The names of all objects and columns, and the unique keys.
@@ -53,6 +65,8 @@ pub(crate) struct Outline {
     pub(crate) keys: BTreeSet<String>,
     /// The types, defaults and other constraints, and the definitions of indexes, views and triggers.
     pub(crate) details: BTreeSet<String>,
+    constraints: BTreeSet<String>,
+    implied: BTreeSet<String>,
 }
 
 impl Outline {
@@ -63,8 +77,13 @@ impl Outline {
             texts.map(|text| Ok(text?.to_ascii_lowercase())).collect()
         };
         let keys = facts(KEYS)?;
-        let mut outline =
-            Outline { required: &facts(NAMES)? | &keys, keys, details: facts(DETAILS)? };
+        let mut outline = Outline {
+            required: &facts(NAMES)? | &keys,
+            keys,
+            details: facts(DETAILS)?,
+            constraints: facts(CONSTRAINTS)?,
+            implied: facts(IMPLIED)?,
+        };
         let mut select = connection.prepare(&format!("{SOURCES} SELECT * FROM objects"))?;
         let read = |row: &Row<'_>| Ok((text_at(row, 0)?, text_at(row, 1)?, text_at(row, 2)?));
         for object in select.query_map([], read)? {
@@ -75,11 +94,18 @@ impl Outline {
                 outline.details.insert(format!("definition {}", normalized(&tokens)));
                 continue;
             }
-            let checks = calls(&tokens).filter(|(word, _)| word.is_keyword("CHECK"));
-            let checks = checks.map(|(_, check)| format!("check {} of {name}", normalized(check)));
-            outline.details.extend(checks);
+            for (_, check) in calls(&tokens).filter(|(word, _)| word.is_keyword("CHECK")) {
+                outline.details.insert(format!("check {} of {name}", normalized(check)));
+                outline.constraints.insert(format!("check of {name}"));
+            }
         }
         Ok(outline)
+    }
+
+    /// Returns a foreign key, `NOT NULL`, check or default of `wanted` that this schema lacks.
+    pub(crate) fn lacked_constraint(&self, wanted: &Outline) -> Option<String> {
+        let mut lacked = wanted.constraints.difference(&self.constraints);
+        lacked.find(|it| !self.implied.contains(*it)).cloned()
     }
 }
 

@@ -35,7 +35,8 @@ pub(crate) fn version_of<M: SqlMachine>(
 ) -> Result<u32, SqlError> {
     let can_migrate_from = |version| migrate(version).map(|it| it.is_some());
     let named: i64 = file.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    let fits = fits::<M>(&Outline::of(file)?, named, migrate)?;
+    let own = Outline::of(file)?;
+    let fits = fits::<M>(&own, named, migrate)?;
     let named = fits.iter().find(|fit| i64::from(fit.version) == named);
     let nearest = fits.iter().map(Fit::distance).min();
     let best = Vec::from_iter(fits.iter().filter(|fit| Some(fit.distance()) == nearest));
@@ -61,10 +62,40 @@ pub(crate) fn version_of<M: SqlMachine>(
             )));
         }
     };
+    check_constraints::<M>(&own, fit.version, migrate)?;
     for detail in &fit.lacked {
-        tracing::warn!(fit.version, "the file is imported, although it lacks the {detail}");
+        tracing::warn!(fit.version, "the file keeps its own SQL in place of the {detail}");
     }
     Ok(fit.version)
+}
+
+/// Fails if the file lacks a constraint of its version, unless a later migration rebuilds or drops that table.
+fn check_constraints<M: SqlMachine>(
+    own: &Outline,
+    version: u32,
+    migrate: Migrate<'_>,
+) -> Result<(), SqlError> {
+    let mut lacked = None;
+    let mut latest = None;
+    migrations::try_all::<M>(|reached, empty| {
+        let wanted = Outline::of(empty)?;
+        if reached == version {
+            lacked = own.lacked_constraint(&wanted);
+        }
+        latest = Some(wanted);
+        Ok(())
+    })?;
+    if lacked.is_some()
+        && let Some((migrated, latest)) = migrate(version)?.zip(latest)
+    {
+        lacked = migrated.lacked_constraint(&latest);
+    }
+    lacked.map_or(Ok(()), |constraint| {
+        Err(SqlError::new(format!(
+            "it has the tables of version {version}, but lacks the {constraint}; create that table as the \
+             migrations do, and copy its rows"
+        )))
+    })
 }
 
 /// Returns the versions that fit. Fails if there is none. `named` is the file's `user_version`.

@@ -254,3 +254,37 @@ fn file_without_a_key_does_not_pass_as_an_earlier_version() {
         assert!(error.contains("for version 2, it lacks the unique key"), "{error}");
     }
 }
+
+#[test]
+fn file_without_a_constraint_is_refused() {
+    const TABLES: &str = "CREATE TABLE items (id INTEGER PRIMARY KEY);
+        CREATE TABLE prices (item REFERENCES items ON DELETE CASCADE, cents NOT NULL CHECK (cents > 0), tax DEFAULT 7)";
+    schema!(Shop: TABLES);
+    for (omitted, words) in [
+        ("REFERENCES items ON DELETE CASCADE", "foreign key from item of prices"),
+        ("ON DELETE CASCADE", "on delete cascade"),
+        ("NOT NULL", "not null on cents of prices"),
+        ("CHECK (cents > 0)", "check of prices"),
+        ("DEFAULT 7", "default for tax of prices"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("old.db");
+        create(&file, &TABLES.replace(omitted, ""));
+        assert_contains(&import::<Shop>(&file, &dir.path().join("backup")).unwrap_err(), &[words]);
+    }
+}
+
+#[test]
+fn constraint_may_be_reworded_or_come_with_a_later_rebuild() {
+    const TABLE: &str = "CREATE TABLE prices (item NOT NULL UNIQUE, cents DEFAULT 7 CHECK (cents > 0), tax DEFAULT NULL)";
+    schema!(Shop: TABLE);
+    let reworded = "CREATE TABLE prices (item PRIMARY KEY NOT NULL, cents DEFAULT (3 + 4), tax, CHECK (0 < cents))";
+    assert_eq!(round_trip_of::<Shop>(reworded, "PRAGMA user_version"), "1");
+
+    schema!(Rebuilt: "CREATE TABLE prices (cents NOT NULL)", "
+        CREATE TABLE new (cents NOT NULL, tax);
+        INSERT INTO new SELECT cents, 0 FROM prices;
+        DROP TABLE prices;
+        ALTER TABLE new RENAME TO prices");
+    assert_eq!(round_trip_of::<Rebuilt>("CREATE TABLE prices (cents)", "PRAGMA user_version"), "1");
+}
