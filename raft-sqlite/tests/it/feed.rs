@@ -15,8 +15,11 @@ impl SqlMachine for Items {
     type Query = String;
     type Answer = String;
 
-    const MIGRATIONS: &[&str] =
-        &["CREATE TABLE items (key TEXT PRIMARY KEY, value TEXT NOT NULL)", "-- the recipe"];
+    const MIGRATIONS: &[&str] = &[
+        "CREATE TABLE items (key TEXT PRIMARY KEY, value TEXT NOT NULL);
+        CREATE UNIQUE INDEX one_owner ON items (value) WHERE value = 'crown'",
+        "-- the recipe",
+    ];
 
     fn migration(version: u32) -> String {
         if version == 1 {
@@ -46,10 +49,26 @@ fn triggers_keep_the_latest_changes_without_gaps() {
     run("INSERT INTO items VALUES ('c', '1'), ('a', 'refused')").unwrap_err();
     run("REPLACE INTO items VALUES ('a', '2')").unwrap();
     run("UPDATE items SET value = '3' WHERE key = 'a'").unwrap();
-    assert_eq!(feed(), "2|null|null 3|a|1 4|b|1 5|a|2 6|a|3");
+    assert_eq!(feed(), "2|null|null 3|a|1 4|b|1 5|a|null 6|a|2 7|a|3");
 
     run("UPDATE items SET key = 'c' WHERE key = 'b'").unwrap();
     run("DELETE FROM items WHERE key = 'a'").unwrap();
-    assert_eq!(feed(), "4|b|1 5|a|2 6|a|3 7|b|null 8|c|1 9|a|null");
+    assert_eq!(feed(), "5|a|null 6|a|2 7|a|3 8|b|null 9|c|1 10|a|null");
     assert_eq!(read("SELECT count(*) FROM feed WHERE stamp GLOB '[0-9]* 2*:*'"), "6");
+}
+
+#[test]
+fn row_that_replace_deletes_enters_the_feed() {
+    let site = Site::<Sqlite<Items>>::new(Kind::Files, 1);
+    site.wait_for(&[1], |status| status.version == 2);
+    for sql in [
+        "INSERT INTO items VALUES ('a', 'crown'), ('b', '1')",
+        "REPLACE INTO items VALUES ('c', 'crown')",
+        "UPDATE OR REPLACE items SET value = 'crown' WHERE key = 'b'",
+    ] {
+        site.propose_at(1, &sql.to_owned()).unwrap();
+    }
+    let select = "SELECT key, value FROM feed ORDER BY number".to_owned();
+    let feed = block_on(site.client.query(&select)).unwrap().unwrap();
+    assert_eq!(feed, "a|crown b|1 a|null c|crown c|null b|crown");
 }
