@@ -156,6 +156,11 @@ struct HoldArgs {
 /// Parses the command line, runs the command, and returns the exit code. Errors are printed on
 /// stderr.
 pub async fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let args = Vec::from_iter(args);
+    #[cfg(unix)]
+    if run::act_as_watchdog(&args) {
+        return ExitCode::SUCCESS;
+    }
     let action = match tls::parse(command(), args) {
         Ok(Cli(action)) => action,
         Err(code) => return code,

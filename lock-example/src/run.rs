@@ -13,6 +13,8 @@ use raft_service::Failure;
 use raft_service::stdio::tell;
 use tokio::time::Instant;
 
+#[cfg(unix)]
+pub(crate) use self::child::act_as_watchdog;
 use self::child::{Child, Signal, Signals};
 use crate::fence::Token;
 use crate::fenced::{AcquireError, FencedLock, Guard};
@@ -189,16 +191,20 @@ async fn run_under_lock(
         ending.lose("was lost before the command was seen to end", guard, &mut child);
     }
     if ending.was_told_to_end || child.was_signalled() {
-        // The command may be a shell that exits while its child processes still run. Keep the lock until
-        // these processes have ended, too.
         ending.set_kill_at();
-        while !ending.is_killed {
-            tokio::select! {
-                biased;
-                () = child.gone() => break,
-                event = event(guard, signals, ending) => {
-                    ending.meet(event, guard, signals, &mut child).await;
+    }
+    // The command may be a shell that exits while its child processes still run. Keep the lock until
+    // these processes have ended, too.
+    while !ending.is_killed {
+        tokio::select! {
+            biased;
+            () = child.gone() => break,
+            event = event(guard, signals, ending) => {
+                // Background processes ignore Ctrl-C, so it must lead to their end in this way.
+                if matches!(event, Event::Told(signal) if signal.asks_to_end()) {
+                    ending.set_kill_at();
                 }
+                ending.meet(event, guard, signals, &mut child).await;
             }
         }
     }
@@ -233,8 +239,7 @@ struct Ending<'a> {
     locks: &'a FencedLock,
     options: &'a Options,
     is_lost: bool,
-    /// Whether the command was told to end. If so, the lock is kept until the processes that the
-    /// command has started have ended as well.
+    /// Whether the command was told to end. If so, the processes that it leaves behind get only the grace time.
     was_told_to_end: bool,
     kill_at: Option<Instant>,
     is_killed: bool,

@@ -4,7 +4,7 @@
 //! random id that no other acquisition uses. To acquire the lock, a client reads the key. If the value is
 //! empty, the client puts its id, on the condition that the key still has the same version. To release
 //! the lock, the client puts an empty value, on the condition that the key still has the version that the
-//! acquiring put created. The key is never deleted, so its versions never start again. Each put therefore
+//! acquiring put created. The key is never deleted, and its versions never repeat. Each put therefore
 //! takes effect at most once, however often it is sent and however late it arrives.
 //!
 //! If the holder dies, the lock is never free again. [`FencedLock`](crate::fenced::FencedLock) does

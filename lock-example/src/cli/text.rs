@@ -27,18 +27,18 @@ lock's name and the fencing token in its environment, as LOCK_NAME and LOCK_TOKE
 greater than the tokens of all earlier holders. Pass it to the resource that the lock protects, \
 and let the resource refuse smaller tokens.
 
-The lock passes on when the command has ended, or when this process has not renewed its lease for \
+The lock passes on when the command and its background processes have ended, or when this process has not renewed its lease for \
 --ttl. After the end of the command, this process waits two seconds for the store to \
 release the lock, or longer if the store has been slow. The lock is lost if this process is paused or cannot reach the store, if its \
 lease is revoked, or if its key is deleted or overwritten. This process notices that within --ttl, \
 tells the command to end (SIGTERM) and kills it after --grace. The next holder \
-may be at work by then. If this process is killed, the command goes on without a lock. In both \
-cases, only the token protects the resource.
+may be at work by then, so only the token protects the resource. If this process is killed, so is \
+the command.
 
 This process passes signals on to the command: SIGINT and SIGTERM as they are, SIGHUP and SIGQUIT \
 as SIGTERM. On Linux, these signals and the loss of the lock reach all processes that the command \
 has started, except daemons, which have a session of their own. If a signal ends only the command \
-itself, the others are told to end. The lock is kept until all of them have ended. Those that still \
+itself, the others are told to end. Those that still \
 run --grace after the end of the command are killed. SIGUSR1 and SIGUSR2 reach only the command \
 itself. A signal that arrives while this process waits for the lock \
 ends the wait.

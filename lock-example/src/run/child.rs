@@ -6,6 +6,7 @@
 //! | `child/unix.rs` | signals, stops and reaps the processes of the command |
 //! | `child/processes.rs` | finds the processes that the command has started |
 //! | `child/signals.rs` | the signals that this process receives |
+//! | `child/watchdog.rs` | kills the command if this process is killed |
 //! | `child/other.rs` | replaces the other files on systems without Unix signals |
 
 #[cfg(not(unix))]
@@ -16,6 +17,8 @@ mod processes;
 mod signals;
 #[cfg(unix)]
 mod unix;
+#[cfg(unix)]
+mod watchdog;
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
@@ -28,6 +31,8 @@ pub(super) use self::other::{Child, Signals};
 pub(super) use self::signals::Signals;
 #[cfg(unix)]
 pub(super) use self::unix::Child;
+#[cfg(unix)]
+pub(crate) use self::watchdog::act_as_watchdog;
 
 /// The exit code if the command cannot be started, as in shells.
 const CANNOT_START: u8 = 126;
@@ -50,6 +55,12 @@ pub(super) enum Signal {
     User2,
     /// A request to stop until SIGCONT arrives. The terminal sends it when Ctrl-Z is pressed.
     Suspend,
+}
+
+impl Signal {
+    pub(super) fn asks_to_end(self) -> bool {
+        !matches!(self, Signal::User1 | Signal::User2 | Signal::Suspend)
+    }
 }
 
 /// Why the command was not started.

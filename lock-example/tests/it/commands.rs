@@ -261,10 +261,23 @@ fn lock_is_kept_until_signalled_processes_end() {
 
 #[test]
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
-fn background_process_survives_normal_command_end() {
+fn lock_is_kept_until_background_process_ends() {
+    let nodes = Nodes::start();
+    let waits = "echo > started; until [ -e go ]; do sleep 0.05; done; echo > done";
+    let first = nodes.begin(&["--grace", "1ms"], &format!("({waits}) > /dev/null 2>&1 & exit 3"));
+    nodes.wait_for("started");
+    let next = nodes.begin(&[], "[ -e done ]");
+    wait_until("the next one waits", || nodes.queue_len() == 2);
+    nodes.touch("go");
+    assert_eq!((first.end().code, next.end().code), (Some(3), Some(0)));
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs setsid")]
+fn daemon_survives_normal_command_end() {
     let nodes = Nodes::start();
     let waits = "until [ -e go ]; do sleep 0.05; done; echo > done";
-    let ran = nodes.run(&[], &format!("({waits}) > /dev/null 2>&1 & exit 3"));
+    let ran = nodes.run(&[], &format!("setsid sh -c '{waits}' > /dev/null 2>&1 & exit 3"));
     assert_eq!(ran.code, Some(3), "{ran:?}");
     nodes.touch("go");
     nodes.wait_for("done");

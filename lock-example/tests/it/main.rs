@@ -6,6 +6,8 @@ mod bad_input;
 mod commands;
 mod help;
 mod json;
+#[cfg(target_os = "linux")]
+mod killed;
 mod process;
 mod scenarios;
 mod suspension;

@@ -64,25 +64,43 @@ impl Process {
 
 /// Returns the running descendants of this process: the command and all processes that the command has
 /// started.
+pub(super) fn descendants(command: Pid) -> Vec<Process> {
+    families(Some(command), |current, process| process.parent == current.id)
+}
+
+/// Returns the processes of a command that is no descendant of this process. They are in the command's process
+/// group, or have `variable` in their environment, or descend from such a process.
+pub(super) fn marked(command: Option<Pid>, variable: &[u8]) -> Vec<Process> {
+    let has_variable = |id: i32| {
+        let environment = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
+        environment.split(|byte| *byte == 0).any(|other| other == variable)
+    };
+    let is_command = |id: i32| command.is_some_and(|command| command.as_raw_pid() == id);
+    families(command, |_, process| {
+        is_command(process.id) || is_command(process.group) || has_variable(process.id)
+    })
+}
+
+/// Returns the running processes that `is_root` accepts, and their descendants. `is_root` also gets this process.
 ///
 /// Daemons are left out, because they are meant to outlive the command. A process counts as a daemon if
 /// it belongs neither to this process's Unix session nor to the command's.
-pub(super) fn descendants(command: Pid) -> Vec<Process> {
+fn families(command: Option<Pid>, is_root: impl Fn(&Process, &Process) -> bool) -> Vec<Process> {
     let (Some(current), Ok(entries)) = (Process::current(), fs::read_dir("/proc")) else {
         return Vec::new();
     };
-    let sessions = [current.session, command.as_raw_pid()];
+    let sessions = [current.session, command.map_or(current.session, Pid::as_raw_pid)];
     let mut others: Vec<Process> = entries
         .filter_map(|entry| Process::read(entry.ok()?.file_name().to_str()?))
-        .filter(|process| sessions.contains(&process.session))
+        .filter(|process| process.id != current.id && sessions.contains(&process.session))
         .collect();
-    let mut family = vec![current];
+    let mut family = Vec::from_iter(others.extract_if(.., |process| is_root(&current, process)));
     let mut next = 0;
     while let Some(parent) = family.get(next).map(|process| process.id) {
         family.extend(others.extract_if(.., |process| process.parent == parent));
         next += 1;
     }
-    family.retain(|process| process.id != current.id && !process.has_ended());
+    family.retain(|process| !process.has_ended());
     family
 }
 

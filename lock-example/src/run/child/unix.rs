@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
+use raft_service::stdio::tell;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal as Number, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, kill_process,
@@ -14,11 +15,13 @@ use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 use tokio::time::Instant;
 
 use super::processes::{Process, descendants};
+use super::watchdog::Watchdog;
 use super::{SIGNALLED, Signal};
 
 /// The interval at which this process checks whether the processes of the command have ended or
 /// stopped. The system sends no notification of that.
 const POLL: Duration = Duration::from_millis(20);
+const POLL_MAX: Duration = Duration::from_secs(1);
 
 /// How long a program is given to suspend itself after Ctrl-Z, before it gets SIGSTOP. An editor, for
 /// example, needs time to restore the terminal.
@@ -33,6 +36,7 @@ pub(in crate::run) struct Child {
     group: Option<Pid>,
     /// Receives a signal when a child process of this process has ended.
     changes: Listener,
+    watchdog: Watchdog,
 }
 
 impl Child {
@@ -50,8 +54,12 @@ impl Child {
         }
         adopt_orphans();
         let changes = signal(SignalKind::child())?;
+        let failed = |error| io::Error::other(format!("its watchdog does not start: {error}"));
+        let mut watchdog = Watchdog::start().map_err(failed)?;
+        watchdog.mark(&mut command);
         let pid = Pid::from_child(&command.spawn()?);
-        Ok(Child { pid, status: None, group: has_group.then_some(pid), changes })
+        watchdog.watch(Some(pid));
+        Ok(Child { pid, status: None, group: has_group.then_some(pid), changes, watchdog })
     }
 
     /// Waits until the command itself has ended, and returns its exit code.
@@ -72,7 +80,18 @@ impl Child {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
                 Ok(Some((pid, status))) if status.stopped() => self.follow(pid),
-                Ok(Some((pid, status))) if pid == self.pid => self.status = Some(status),
+                Ok(Some((pid, status))) if pid == self.pid => {
+                    self.status = Some(status);
+                    self.watchdog.watch(self.group);
+                }
+                Ok(Some((pid, status))) if pid == self.watchdog.pid() => {
+                    if let Err(error) = self.watchdog.replace(status.signaled()) {
+                        tell(&format!(
+                            "error: the command is killed, because it has no watchdog: {error}"
+                        ));
+                        self.kill();
+                    }
+                }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => return true,
                 Err(_) => return false,
@@ -104,8 +123,11 @@ impl Child {
     /// Waits until all processes that the command has started have ended, except daemons. Call this
     /// after the command itself has ended.
     pub(in crate::run) async fn gone(&mut self) {
+        let mut pause = POLL;
         while self.has_left_others() {
-            tokio::time::sleep(POLL).await;
+            // The processes may run for hours, and the last one is usually a child of this process.
+            let _ = tokio::time::timeout(pause, self.changes.recv()).await;
+            pause = (2 * pause).min(POLL_MAX);
         }
     }
 
@@ -141,7 +163,7 @@ impl Child {
             Signal::User2 => self.send_to_command(Number::USR2),
             Signal::Suspend => {}
         }
-        !matches!(signal, Signal::User1 | Signal::User2 | Signal::Suspend)
+        signal.asks_to_end()
     }
 
     /// Returns whether keys such as Ctrl-C signal both the command and this process.
@@ -209,7 +231,9 @@ impl Child {
     }
 
     fn processes(&self) -> Vec<Process> {
-        descendants(self.pid)
+        let mut processes = descendants(self.pid);
+        processes.retain(|process| process.pid() != Some(self.watchdog.pid()));
+        processes
     }
 }
 
