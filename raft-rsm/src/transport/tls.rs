@@ -234,25 +234,24 @@ impl Tls {
     }
 
     /// Returns the current rustls configuration, for use in another server on this node, such as an HTTPS
-    /// server. Call this method for each connection. The configuration **also accepts clients without a
-    /// certificate**.
+    /// server. Call this method for each connection. A client needs a key or a certificate that the node trusts,
+    /// and [`Tls::authenticate`] returns its role.
     ///
-    /// With a cluster key, the server's certificate names the host that the client asks for. For clients that ask for
-    /// none, such as those that dial an IP address, use [`Tls::server_config_at`].
+    /// With a cluster key, the server's certificate names the host that the client asks for, or else the loopback
+    /// addresses.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
-        self.server_config_at(Vec::new())
+        let current = self.current();
+        with_any_name(&current.server, &current, Vec::new())
     }
 
-    /// Like [`Tls::server_config`]. With a cluster key, the server's certificate also fits these host names and
-    /// IP addresses.
+    /// Like [`Tls::server_config`], for a server that is open to clients without a certificate, for example
+    /// because it checks tokens. With a cluster key, the server's certificate also fits the names and IP
+    /// addresses in `hosts`.
     #[must_use]
-    pub fn server_config_at(&self, hosts: Vec<String>) -> Arc<ServerConfig> {
+    pub fn server_config_for_anyone(&self, hosts: Vec<String>) -> Arc<ServerConfig> {
         let current = self.current();
-        let Some(signer) = current.signer.clone() else { return Arc::clone(&current.open_server) };
-        let mut config = ServerConfig::clone(&current.open_server);
-        config.cert_resolver = Arc::new(AnyName { signer, hosts });
-        Arc::new(config)
+        with_any_name(&current.open_server, &current, hosts)
     }
 
     /// Returns the client that has presented `chain` in a completed handshake with
@@ -275,6 +274,18 @@ impl Tls {
     fn current(&self) -> Arc<Credentials> {
         Arc::clone(&lock(&self.shared.current))
     }
+}
+
+/// If `credentials` are those of a cluster key, lets `config` sign a certificate for each name.
+fn with_any_name(
+    config: &Arc<ServerConfig>,
+    credentials: &Credentials,
+    hosts: Vec<String>,
+) -> Arc<ServerConfig> {
+    let Some(signer) = credentials.signer.clone() else { return Arc::clone(config) };
+    let mut config = ServerConfig::clone(config);
+    config.cert_resolver = Arc::new(AnyName { signer, hosts });
+    Arc::new(config)
 }
 
 /// Reads the files regularly and adopts their changes, until the last [`Tls`] is dropped.

@@ -33,7 +33,7 @@ pub(crate) enum Rule {
     /// The client needs this role.
     Role(Access),
     /// The client needs the role `read`. An `EventSource` cannot send headers, so the token may be
-    /// the parameter `access_token`.
+    /// the parameter `access_token`. Such a token must have no higher role, because proxies log URLs.
     EventSource,
 }
 
@@ -45,6 +45,10 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 /// and at most [`WARNINGS_MAX`] messages with the same error code.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
+
+const STRONG_TOKEN_IN_URL: &str = "`access_token` takes only a token with the role read, because proxies write URLs \
+                                   to their logs; replace this token, and send the new one in the header \
+                                   Authorization";
 
 /// Decides which clients may send which requests. Without TLS, it decides only who may connect.
 #[derive(Debug)]
@@ -135,7 +139,8 @@ impl Guard {
             }
         };
         let dialled = stream.local_addr().ok().map(|local| local.ip().to_canonical().to_string());
-        let config = tls.server_config_at(self.own_hosts.iter().cloned().chain(dialled).collect());
+        let hosts = self.own_hosts.iter().cloned().chain(dialled).collect();
+        let config = tls.server_config_for_anyone(hosts);
         let accepted = TlsAcceptor::from(config).accept(WriteTimeout::new(stream)).await;
         let stream =
             accepted.inspect_err(|error| self.report("handshake", from, &explain(error))).ok()?;
@@ -177,9 +182,14 @@ impl Guard {
             Rule::Role(needed) => needed,
             Rule::EventSource => Access::Read,
         };
+        let in_header = token_in_header(request);
+        let in_url = token_in_url(request, rule).filter(|_| in_header.is_none());
         let client = self
-            .authenticate(peer, token_of(request, rule))
+            .authenticate(peer, in_header.or(in_url))
             .map_err(|message| refusal(StatusCode::UNAUTHORIZED, "unauthenticated", &message))?;
+        if in_url.is_some() && client.require(Access::Write).is_ok() {
+            return Err(refusal(StatusCode::FORBIDDEN, "forbidden", STRONG_TOKEN_IN_URL));
+        }
         client
             .require(needed)
             .map_err(|message| refusal(StatusCode::FORBIDDEN, "forbidden", &message))?;
@@ -247,7 +257,7 @@ fn explain(error: &io::Error) -> String {
 
 /// Returns the bearer token of a request. A malformed token counts as an unknown one. Other schemes are
 /// ignored, because a proxy may pass on the `Basic` credentials with which its own users log in.
-fn token_of(request: &Request, rule: Rule) -> Option<&str> {
+fn token_in_header(request: &Request) -> Option<&str> {
     for header in request.headers().get_all(AUTHORIZATION) {
         if let Some((scheme, token)) = header.as_bytes().split_at_checked("bearer".len())
             && scheme.eq_ignore_ascii_case(b"bearer")
@@ -255,6 +265,10 @@ fn token_of(request: &Request, rule: Rule) -> Option<&str> {
             return Some(str::from_utf8(token).map_or("?", str::trim));
         }
     }
+    None
+}
+
+fn token_in_url(request: &Request, rule: Rule) -> Option<&str> {
     let query = request.uri().query().filter(|_| rule == Rule::EventSource)?;
     query.split('&').find_map(|parameter| parameter.strip_prefix("access_token="))
 }
@@ -276,6 +290,6 @@ fn only_the_scheme_bearer_gives_a_token() {
         let request =
             headers.iter().fold(Request::builder(), |it, value| it.header(AUTHORIZATION, *value));
         let request = request.body(axum::body::Body::empty()).unwrap();
-        assert_eq!(token_of(&request, Rule::Role(Access::Read)), expected, "{headers:?}");
+        assert_eq!(token_in_header(&request), expected, "{headers:?}");
     }
 }

@@ -215,3 +215,38 @@ impl ServerCertVerifier for AnyServer {
         self.0.supported_verify_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rustls::ServerConfig;
+
+    use super::super::Tls;
+    use super::super::credentials::provider;
+    use super::*;
+
+    fn handshake(client: &Arc<ClientConfig>, server: Arc<ServerConfig>) -> Result<(), Error> {
+        let host = "node.example".try_into().unwrap();
+        let mut client = ClientConnection::new(Arc::clone(client), host)?.into();
+        let mut server = ServerConnection::new(server)?.into();
+        deliver(&mut client, &mut server)?;
+        deliver(&mut server, &mut client)?;
+        deliver(&mut client, &mut server)
+    }
+
+    #[test]
+    fn server_config_refuses_a_client_without_a_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = Tls::create_key(dir.path().join("cluster.key")).unwrap();
+        let current = tls.current();
+        let stranger = ClientConfig::builder_with_provider(Arc::new(provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_webpki_verifier(Arc::clone(&current.of_servers))
+            .with_no_client_auth();
+        let stranger = Arc::new(stranger);
+        let refused = handshake(&stranger, tls.server_config());
+        assert!(matches!(refused, Err(Error::NoCertificatesPresented)), "{refused:?}");
+        handshake(&current.client, tls.server_config()).unwrap();
+        handshake(&stranger, tls.server_config_for_anyone(Vec::new())).unwrap();
+    }
+}

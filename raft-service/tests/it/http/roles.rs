@@ -73,10 +73,16 @@ fn token_decides_role_and_authorization_at_follower() {
     clerk.get("/operator").refused(403, "forbidden");
     assert_eq!(manager.get("/operator").json(200), "manager");
 
-    let in_url = |path: &str| format!("{path}?access_token={}", tokens[2]);
-    let mut stream = stranger.insist(&in_url("/v1/subscriptions"), r#"{"Count": "nail"}"#);
+    let in_url = |path: &str, token: &str| format!("{path}?access_token={token}");
+    let query = r#"{"Count": "nail"}"#;
+    let mut stream = stranger.insist(&in_url("/v1/subscriptions", &tokens[0]), query);
     assert_eq!(stream.event().unwrap().data, json!({ "Ok": 0 }));
-    stranger.post(&in_url("/v1/commands"), r#""Clear""#).refused(401, "unauthenticated");
+    for token in &tokens[1..] {
+        let answer = stranger.post(&in_url("/v1/subscriptions", token), query);
+        assert!(answer.refused(403, "forbidden").contains("only a token with the role read"));
+    }
+    let clear = stranger.post(&in_url("/v1/commands", &tokens[2]), r#""Clear""#);
+    clear.refused(401, "unauthenticated");
 }
 
 #[test]
