@@ -14,6 +14,7 @@
 //! | file | job |
 //! |---|---|
 //! | `forwarder.rs` | takes a proposal to the leader, on this node or another one |
+//! | `lookup.rs` | finds the first response to a repeated command that the admission refuses |
 //! | `loopback.rs` | connects a client in the node's own process to `server.rs` and `forwarder.rs` |
 //! | `snapshot_transfer.rs` | the tasks that send and receive a snapshot |
 //! | `leadership.rs` | runs work of the user while the node leads |
@@ -36,6 +37,7 @@ mod forwarder;
 pub(crate) mod handle;
 pub(crate) mod intake;
 pub(crate) mod leadership;
+mod lookup;
 mod loopback;
 pub(crate) mod machine;
 mod mailbox;

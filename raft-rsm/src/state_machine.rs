@@ -68,11 +68,8 @@ pub trait StateMachine: Send + 'static {
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The command result: the value that [`StateMachine::apply`] returns.
     ///
-    /// The nodes compare serialized responses ([`crate::Options::divergence_check_entries`]), so the bytes
-    /// must be the same on all nodes. So a `HashMap` in a response must be within a
-    /// [`SelfDescribing`](crate::SelfDescribing), which sorts it. It cannot sort an `imbl::HashSet`, so
-    /// use `imbl::OrdSet`. Nodes that serialize the response to the same command differently count as
-    /// diverged. Fields that are marked with
+    /// The nodes compare their responses ([`crate::Options::divergence_check_entries`]), and count as diverged if
+    /// these differ. The order within a map or a set does not count, but that of a list does. Fields that are marked with
     /// [`Since`](crate::Since) are compared only after their version has come into force.
     #[doc(alias = "command result")]
     type Response: Serialize + DeserializeOwned + Send + 'static;
@@ -192,7 +189,8 @@ pub trait StateMachine: Send + 'static {
     /// Returns a function that checks each command before the command enters the log. For example,
     /// it can check the size.
     ///
-    /// The node that receives a command calls the function. A refused command is never applied.
+    /// The node that receives a command calls the function. A refused command is never applied. If the command
+    /// has a name or a session, the leader decides, and a repetition still gets its first response.
     /// The function takes no part in [`StateMachine::apply`], so nodes may use different rules
     /// without diverging. The node calls this method once, when it starts. By default, every
     /// command is admitted.

@@ -6,13 +6,17 @@
 //! | [`budget`] | limits the nesting and the memory of a decoded value |
 //! | [`check`] | finds the values that postcard would read as other values |
 //! | [`self_describing`] | the wrapper for types that postcard cannot carry |
-//! | [`fingerprint`] | a checksum of a command that ignores the order within its maps |
+//! | [`canonical`] | the bytes of a value without the order within its maps and sets |
+//! | [`containers`] | tells sets from lists |
+//! | [`fingerprint`] | the checksums by which the replicas recognize a repeated command |
 //! | [`remedy`] | the advice in errors about the user's types |
 //! | [`shape`] | finds the edits of a type that would misread stored data |
 //! | [`state`] | the snapshot image of a state that implements `Serialize` and `Deserialize` |
 
 pub(crate) mod budget;
+mod canonical;
 pub(crate) mod check;
+mod containers;
 pub(crate) mod encode;
 pub(crate) mod fingerprint;
 pub(crate) mod remedy;

@@ -266,7 +266,10 @@ impl Node<'_, '_> {
             }
             let has_own_finding = self.judge.status(id).and_then(trial_failure).is_some();
             if status.version_waits_for.contains(&id) && !has_own_finding {
-                let version = status.version_known;
+                let version = match status.version < status.version_known {
+                    true => status.version_known.to_string(),
+                    false => format!("{} of the library", status.library_version_known),
+                };
                 let problem = format!(
                     "node {reporter} cannot put version {version} in force without node {id}"
                 );

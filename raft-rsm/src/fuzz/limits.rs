@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::payload::{PayloadError, decode_body, decode_limited};
 use crate::user_types::budget::Budget;
-use crate::user_types::fingerprint::fingerprint;
+use crate::user_types::fingerprint::Fingerprints;
 
 /// A type that nests in several ways, and has items that are much larger in memory than in postcard.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub fn limits(input: &[u8]) {
         Ok(request) => {
             let again = decode_body::<Request>(1, input).unwrap();
             assert_eq!(request, again);
-            assert_eq!(fingerprint(&request), fingerprint(&again));
+            assert_eq!(Fingerprints::of(&request), Fingerprints::of(&again));
         }
         Err(PayloadError::Exceeded(_)) => {}
         Err(_) => assert!(decode_body::<Request>(1, input).is_err()),

@@ -45,6 +45,7 @@ use self::stopwatch::Stopwatch;
 use crate::error::StopReason;
 use crate::panics::{Panic, message_of};
 use crate::replica::checksum::RunningChecksum;
+use crate::replica::lookup;
 use crate::replica::machine::Machine;
 use crate::replica::metrics::Recorded;
 use crate::replica::sessions::Sessions;
@@ -227,6 +228,11 @@ impl Applier {
                         break;
                     }
                 }
+                Work::Query(ref query) if let Some(lookup) = query.value.get() => {
+                    let output = lookup::output(self.look_up(lookup, query.form), query.form);
+                    self.answer(Answer::Query(query.id, Ok(output)));
+                    self.count_item();
+                }
                 Work::Query(query) if self.has_reader() && query.is_plain() => {
                     self.after_commit(Read::Query(query))?;
                     self.end_lap();
@@ -300,6 +306,7 @@ impl Applier {
             library_version: self.rules.library,
             skipped,
             checksum: self.checksum_for_baseline(),
+            depends_on_order_at: self.checksum.depends_on_order_at,
             busy_micros: mem::take(&mut self.stopwatch.busy_micros),
         }
     }

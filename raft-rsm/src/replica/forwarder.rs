@@ -36,6 +36,7 @@ use crate::error::{ProposeError, Uncertain};
 use crate::options::Options;
 use crate::replica::handle::Handle;
 use crate::replica::intake::Load;
+use crate::replica::lookup::{Examined, look_up};
 use crate::replica::machine::Value;
 use crate::replica::request::{Patience, Request};
 use crate::replica::responder::{Proposer, Responder, encode_result};
@@ -148,6 +149,8 @@ pub(crate) struct Forward<'f, T> {
     handle: &'f Handle,
     origin: &'f Origin,
     draft: Draft,
+    /// [`Examined::refusal`]. A leader that gets the command asks its own admission.
+    refusal: Option<String>,
     /// The latest version of the state machine whose responses `decode` can read.
     version: u32,
     /// Whether this node sends a second copy, although the first one may have taken effect.
@@ -156,6 +159,8 @@ pub(crate) struct Forward<'f, T> {
     timeout: Duration,
     patience: Patience,
     proposer: fn(Responder<T, ProposeError>) -> Proposer,
+    /// Takes the result from the answer to a lookup.
+    found: fn(Value) -> Option<T>,
     /// Encodes the answer that a leader would send, in the format of the given state machine version.
     encode: fn(&T, u32) -> Result<Bytes, String>,
     /// Decodes the body of the leader's answer, which is in the format of the given state machine version.
@@ -173,7 +178,7 @@ impl<'f> Forward<'f, Value> {
     pub(crate) fn command(
         handle: &'f Handle,
         origin: &'f Origin,
-        draft: Draft,
+        Examined { draft, refusal }: Examined,
         CommandFormat { version, decode }: CommandFormat,
         is_repeatable: bool,
     ) -> Self {
@@ -181,11 +186,13 @@ impl<'f> Forward<'f, Value> {
             handle,
             origin,
             draft,
+            refusal,
             version,
             is_repeatable,
             timeout: handle.forwarder.request_timeout,
             patience: Patience::Forwarded,
             proposer: Proposer::Command,
+            found: Some,
             encode: encode_result,
             decode,
         }
@@ -199,11 +206,13 @@ impl<'f> Forward<'f, SessionId> {
             handle,
             origin,
             draft,
+            refusal: None,
             version: FIRST,
             is_repeatable: true,
             timeout: handle.forwarder.request_timeout,
             patience: Patience::Forwarded,
             proposer: Proposer::Session,
+            found: |_| None,
             encode: |id, _| Ok(protocol::encode_response(Ok(id))),
             decode: |version, body| {
                 protocol::read(version, body).map_err(|error| error.to_string())
@@ -350,6 +359,11 @@ impl<T> Forward<'_, T> {
     }
 
     async fn propose_here(&self, runtime: &dyn Runtime, timeout: Duration) -> Result<T, Miss> {
+        if let Some(refusal) = self.refusal.clone() {
+            let lookup = look_up(&self.handle.intake, self.draft.clone(), refusal);
+            let result = within(runtime, timeout, lookup).await.transpose()?;
+            return result.and_then(self.found).ok_or(maybe(Uncertain::TimedOut));
+        }
         let (sender, result) = oneshot::channel();
         let respond = (self.proposer)(Responder::Local(sender));
         self.handle.intake.request(Request::Propose {
@@ -528,7 +542,7 @@ fn maybe(why: Uncertain) -> Miss {
 }
 
 /// Converts the leader's `failure` back into the `ProposeError` that caused it.
-fn error_of(failure: Failure) -> ProposeError {
+pub(super) fn error_of(failure: Failure) -> ProposeError {
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     match failure {
         Failure::NotLeader { leader } => ProposeError::NotLeader { leader },
@@ -549,9 +563,9 @@ fn error_of(failure: Failure) -> ProposeError {
         Failure::ResponseForgotten => ProposeError::ResponseForgotten,
         Failure::NameTaken => ProposeError::NameTaken,
         Failure::NoResponse { problem } => ProposeError::NoResponse { problem },
+        Failure::TimedOut => ProposeError::Maybe(Uncertain::TimedOut),
         // A leader never answers a proposal with these failures, so the outcome is unknown.
-        Failure::TimedOut
-        | Failure::OtherService { .. }
+        Failure::OtherService { .. }
         | Failure::Membership(_)
         | Failure::Transfer(_)
         | Failure::Snapshot(_) => ProposeError::Maybe(Uncertain::NoAnswer),

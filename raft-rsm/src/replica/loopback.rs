@@ -22,6 +22,7 @@ use crate::codec::protocol::{self, Origin};
 use crate::error::ProposeError;
 use crate::replica::forwarder::{CommandFormat, Forward};
 use crate::replica::handle::Handle;
+use crate::replica::lookup::Examined;
 use crate::replica::machine::Validator;
 use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, encode_result};
@@ -56,28 +57,25 @@ impl Loopback {
         Arc::new(UntilStop(Arc::clone(&self.server.handle)))
     }
 
-    /// Returns the encoded answer. `respond` only tells the kind of the result.
-    async fn propose(
+    /// Returns the encoded answer.
+    async fn propose(&self, command: Examined, timeout: Duration) -> Result<Bytes, ProposeError> {
+        let Loopback { server: Server { handle, .. }, origin, format, .. } = self;
+        handle.forwarder.check_size(&command.draft)?;
+        let forward = Forward::command(handle, origin, command, *format, false);
+        let response = forward.for_one_call(timeout).run().await?;
+        encode_result(&response, format.version)
+            .map_err(|problem| ProposeError::NoResponse { problem })
+    }
+
+    /// Opens or closes a session, and returns the encoded answer.
+    async fn propose_session(
         &self,
         draft: Draft,
-        respond: Proposer,
         timeout: Duration,
     ) -> Result<Bytes, ProposeError> {
-        let Loopback { server: Server { handle, .. }, origin, format, .. } = self;
-        match respond {
-            Proposer::Session(_) => {
-                let forward = Forward::session(handle, origin, draft);
-                let id = forward.for_one_call(timeout).run().await?;
-                Ok(protocol::encode_response(Ok(&id)))
-            }
-            Proposer::Command(_) => {
-                handle.forwarder.check_size(&draft)?;
-                let forward = Forward::command(handle, origin, draft, *format, false);
-                let response = forward.for_one_call(timeout).run().await?;
-                encode_result(&response, format.version)
-                    .map_err(|problem| ProposeError::NoResponse { problem })
-            }
-        }
+        let forward = Forward::session(&self.server.handle, &self.origin, draft);
+        let id = forward.for_one_call(timeout).run().await?;
+        Ok(protocol::encode_response(Ok(&id)))
     }
 }
 
@@ -95,24 +93,37 @@ impl Connector for Loopback {
         }
         let (sender, answer) = oneshot::channel();
         let reply = Reply::new(move |answer| drop(sender.send(answer)));
-        match self.server.read_own(&self.origin, &request, reply) {
-            Some(Request::Propose { draft, respond, .. }) => {
-                return match self.propose(draft, respond, deadline).await {
-                    // The client could not follow a hint about the leader.
-                    Err(ProposeError::NotLeader { leader: Some(leader) }) => {
-                        let reason = format!("node {to} cannot forward commands to it");
-                        Err(CallError::NotSent { to: leader, reason })
-                    }
-                    Err(error) => Ok(protocol::encode_response::<()>(Err(error.into()))),
-                    Ok(answer) => Ok(answer),
-                };
+        let result = match self.server.read_own(&self.origin, &request, reply) {
+            Some(Request::Propose { draft, respond: Proposer::Session(_), .. }) => {
+                self.propose_session(draft, deadline).await
             }
-            Some(request) => self.server.handle.intake.request(request),
-            None => {}
+            Some(Request::Propose { draft, .. }) => {
+                self.propose(Examined { draft, refusal: None }, deadline).await
+            }
+            Some(Request::LookUp { refused, .. }) => {
+                let (draft, refusal) = *refused;
+                self.propose(Examined { draft, refusal: Some(refusal) }, deadline).await
+            }
+            other => {
+                if let Some(request) = other {
+                    self.server.handle.intake.request(request);
+                }
+                let answer = within(&*self.runtime(), deadline, answer).await.and_then(Result::ok);
+                let reason = || "it has not answered in time".to_owned();
+                return answer
+                    .flatten()
+                    .ok_or_else(|| CallError::MaybeSent { to, reason: reason() });
+            }
+        };
+        match result {
+            // The client could not follow a hint about the leader.
+            Err(ProposeError::NotLeader { leader: Some(leader) }) => {
+                let reason = format!("node {to} cannot forward commands to it");
+                Err(CallError::NotSent { to: leader, reason })
+            }
+            Err(error) => Ok(protocol::encode_response::<()>(Err(error.into()))),
+            Ok(answer) => Ok(answer),
         }
-        let answer = within(&*self.runtime(), deadline, answer).await.and_then(Result::ok);
-        let lost = || CallError::MaybeSent { to, reason: "it has not answered in time".to_owned() };
-        answer.flatten().ok_or_else(lost)
     }
 
     fn nodes(&self) -> Vec<NodeId> {

@@ -21,6 +21,7 @@ use crate::codec::payload::{
 };
 use crate::codec::protocol::{ProtocolError, RequestVersions};
 use crate::panics::catch;
+use crate::program::Program;
 use crate::replica::lookup::{Examined, refusal_to_check};
 use crate::user_types::budget::Budget;
 use crate::user_types::check::{Unfit, check};
@@ -144,6 +145,7 @@ pub(crate) trait Machine: Any + Send {
     fn command_shapes(&self) -> CommandShapes;
     /// Returns the [`StateMachine::service_name`].
     fn service(&self) -> Option<&'static str>;
+    fn program(&mut self) -> Program;
     fn never_blocks(&self) -> bool;
     fn advance(&mut self, context: &Context);
     fn recovered(&mut self, context: &Context);
@@ -201,6 +203,11 @@ impl<M: StateMachine> Machine for M {
 
     fn service(&self) -> Option<&'static str> {
         <M as StateMachine>::service_name()
+    }
+
+    fn program(&mut self) -> Program {
+        let migrations = self.database().map(|it| it.migration_checksums()).unwrap_or_default();
+        Program { service: self.service().map(str::to_owned), migrations }
     }
 
     fn command_shapes(&self) -> CommandShapes {
@@ -488,7 +495,8 @@ impl<M: StateMachine> Validator for MachineValidator<M> {
             allowed.map_err(Objection::Panicked)?.map_err(Objection::NotAuthorized)?;
         }
         let admitted = catch(ADMISSION, || (self.admission)(&value));
-        let refusal = refusal_to_check(admitted.map_err(Objection::Panicked)?, known).map_err(Objection::NotAdmitted)?;
+        let refusal = refusal_to_check(admitted.map_err(Objection::Panicked)?, known)
+            .map_err(Objection::NotAdmitted)?;
         let examine = move || (M::since(&value), fingerprints_for(known, &value));
         let (since, fingerprints) =
             catch("examining the command", examine).map_err(Objection::Panicked)?;

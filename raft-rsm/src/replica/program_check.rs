@@ -31,8 +31,8 @@ pub(crate) const GO_BACK: &str = "if you are upgrading, start the previous progr
                                   one, and see docs/upgrades.md";
 
 /// The advice for a difference that no change of the program explains.
-pub(crate) const UNREPEATABLE: &str = "if the program is unchanged, its responses probably depend on a clock or on \
-                                       the order of a hash table, so start all nodes with \
+pub(crate) const UNREPEATABLE: &str = "if the program is unchanged, its responses probably depend on a clock, or \
+                                       list the items of a hash table, so start all nodes with \
                                        `--divergence-check-entries 0` (`Options::divergence_check_entries`) until \
                                        you have corrected that";
 

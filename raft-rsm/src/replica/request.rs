@@ -52,6 +52,11 @@ pub(crate) enum Request {
         len_bytes: usize,
         respond: QueryCaller,
     },
+    /// A command and the reason why the admission has refused it: see `lookup.rs`.
+    LookUp {
+        refused: Box<(Draft, String)>,
+        respond: QueryCaller,
+    },
     Change {
         change: MembershipChange,
         respond: ChangeCaller,
@@ -79,6 +84,7 @@ impl Request {
         match self {
             Request::Propose { draft, .. } => draft.encoded().len(),
             Request::Query { len_bytes, .. } => *len_bytes,
+            Request::LookUp { refused, .. } => refused.0.encoded().len(),
             Request::Change { change, .. } => change.len_bytes(),
             Request::Rejoin { member, .. } => member.address.len(),
             Request::Transfer { .. } | Request::Snapshot(_) | Request::Confirm { .. } => 0,
@@ -93,11 +99,13 @@ impl Request {
                 Refusal::NotLeader(leader) => ProposeError::NotLeader { leader },
                 Refusal::Stopped => ProposeError::Stopped,
             }),
-            Request::Query { respond, .. } => respond.answer(Err(match why {
-                Refusal::Busy => QueryError::Busy,
-                Refusal::NotLeader(leader) => QueryError::NotLeader { leader },
-                Refusal::Stopped => QueryError::Stopped,
-            })),
+            Request::Query { respond, .. } | Request::LookUp { respond, .. } => {
+                respond.answer(Err(match why {
+                    Refusal::Busy => QueryError::Busy,
+                    Refusal::NotLeader(leader) => QueryError::NotLeader { leader },
+                    Refusal::Stopped => QueryError::Stopped,
+                }))
+            }
             Request::Change { respond, .. } | Request::Rejoin { respond, .. } => {
                 respond.answer(Err(match why {
                     Refusal::Busy => MembershipError::Busy,

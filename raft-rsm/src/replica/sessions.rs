@@ -38,6 +38,7 @@ use self::shards::{IdHash, Shards};
 use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest, TableLimits, nanos};
 use crate::error::ProposeError;
 use crate::status::Remembered;
+use crate::user_types::fingerprint::Fingerprints;
 use crate::versions;
 
 /// For [`TableLimits::bytes_max`], the size of a stored response is its length plus this overhead.
@@ -116,6 +117,12 @@ pub(crate) enum Turn {
     /// The command was applied before, with this response.
     Again(Answer),
     Refused(SessionRefusal),
+}
+
+impl Turn {
+    fn again(stored: Option<Answer>) -> Turn {
+        stored.map_or(Turn::Refused(SessionRefusal::Forgotten), Turn::Again)
+    }
 }
 
 /// The stored response to a command.
@@ -365,8 +372,7 @@ impl Sessions {
             return Turn::Refused(SessionRefusal::Forgotten);
         }
         match open.kept.iter().find(|kept| kept.sequence == sequence) {
-            Some(Kept { answer: Some(answer), .. }) => Turn::Again(answer.clone()),
-            Some(Kept { answer: None, .. }) => Turn::Refused(SessionRefusal::Forgotten),
+            Some(kept) => Turn::again(kept.answer.clone()),
             None if sequence - below >= IN_FLIGHT_MAX => Turn::Refused(SessionRefusal::TooMany),
             None if !self.session_limits.have_room(decisive(version, self.session_size), 0) => {
                 Turn::Refused(SessionRefusal::Full)
@@ -380,24 +386,15 @@ impl Sessions {
         &mut self,
         name: &[u8],
         command: &[u8],
-        fingerprint: Option<u32>,
+        fingerprints: Fingerprints,
         time: Duration,
         limits: TableLimits,
     ) -> Turn {
         self.name_limits = limits;
         self.expire(time);
-        let crc = crc32fast::hash(command);
-        let command_crc = fingerprint.unwrap_or(crc);
-        match self.named.get(name) {
-            // A name that was stored before entries had fingerprints has the plain CRC, so accept both.
-            Some(named) if ![command_crc, crc].contains(&named.command_crc) => {
-                return Turn::Refused(SessionRefusal::NameTaken);
-            }
-            Some(named) => {
-                let forgotten = Turn::Refused(SessionRefusal::Forgotten);
-                return named.answer().map_or(forgotten, Turn::Again);
-            }
-            None => {}
+        let checksums @ [command_crc, ..] = fingerprints.checksums(command);
+        if let Some(turn) = self.find_name(name, checksums) {
+            return turn;
         }
         let name_bytes = NAME_OVERHEAD_BYTES + name.len() as u64;
         let has_room = (self.named.len() as u64) < limits.count_max
@@ -407,6 +404,28 @@ impl Sessions {
         }
         self.take_in_name(Arc::from(name), Named::new(nanos(time), command_crc, None));
         Turn::First
+    }
+
+    /// Returns the result of an earlier command with this name, if the table has one. `checksums` are those of the
+    /// present command.
+    pub(crate) fn find_name(&self, name: &[u8], checksums: [u32; 3]) -> Option<Turn> {
+        let named = self.named.get(name)?;
+        Some(match checksums.contains(&named.command_crc) {
+            true => Turn::again(named.answer()),
+            false => Turn::Refused(SessionRefusal::NameTaken),
+        })
+    }
+
+    /// Returns the result of an earlier copy of this command, or `None` if no copy was applied.
+    pub(crate) fn find_request(&self, request: SessionRequest) -> Option<Turn> {
+        let Some(open) = self.open.get(&request.session) else {
+            return Some(Turn::Refused(SessionRefusal::Expired));
+        };
+        if request.sequence < open.answered_below {
+            return Some(Turn::Refused(SessionRefusal::Forgotten));
+        }
+        let kept = open.kept.iter().find(|kept| kept.sequence == request.sequence)?;
+        Some(Turn::again(kept.answer.clone()))
     }
 
     /// Stores the response to a command that was applied, serialized for the machine version in force.

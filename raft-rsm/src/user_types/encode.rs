@@ -7,12 +7,27 @@ use bytes::BufMut;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 
+use super::canonical;
+
 /// Appends the postcard encoding of a value to a buffer.
 pub(crate) trait Encode {
     /// # Errors
     /// The value cannot be serialized, or its `Serialize` implementation has panicked. The buffer may then end
     /// with a partly written value.
     fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()>;
+}
+
+/// A value that the replicas compare.
+pub(crate) trait Compared: Encode {
+    /// Like [`Encode::append_to`], but appends the [`canonical`] form. Returns whether that form has ignored an order.
+    fn append_canonical_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<bool>;
+}
+
+impl<T: Serialize> Compared for T {
+    fn append_canonical_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<bool> {
+        let serialize = || canonical::append(self, buffer);
+        catch_unwind(AssertUnwindSafe(serialize)).unwrap_or(Err(postcard::Error::SerdeSerCustom))
+    }
 }
 
 impl<T: Serialize> Encode for T {

@@ -1,24 +1,55 @@
-//! A checksum of a command that ignores the order within its maps and hash sets.
+//! The checksums of a command that ignore the order within its maps and sets.
 //!
 //! The replicas refuse a command whose name (idempotency key) was already used for a different command. To
 //! detect this, they compare the checksums of the serialized commands. But two equal `HashMap`s can serialize
 //! in different orders. A retry of a command with such a map would then look like a different command, and be
-//! refused although its first copy was applied. So the entry of such a command has a *fingerprint*, which the
-//! replicas compare instead.
+//! refused although its first copy was applied. So the entry of such a command has *fingerprints*, which the
+//! replicas compare too.
 //!
-//! Nodes of different releases must compute the same fingerprints, so the algorithm must not change.
+//! Nodes of different releases must compute the same fingerprints, so the algorithms must not change.
 
 use std::any::type_name;
 use std::fmt;
+use std::num::NonZeroU32;
 
 use serde::Serialize;
 use serde::ser::{self, Serializer};
 
+use super::canonical;
 use crate::versions;
 
-/// Returns the fingerprint of `command`. Returns `None` if no map or hash set in the command has more than
-/// one item, or if the command cannot be serialized.
-pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
+/// The fingerprints of a command. It needs none unless a map or a set in it has more than one item.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Fingerprints {
+    /// The CRC of the [`canonical`] form. An entry has it from version 4 of the library on.
+    pub(crate) canonical: Option<NonZeroU32>,
+    /// The fingerprint of versions 1 to 3, which knows only maps and std's `HashSet`. Later entries have it too,
+    /// because the first copy of their command may be from before the upgrade.
+    pub(crate) former: Option<u32>,
+}
+
+impl Fingerprints {
+    pub(crate) fn of(command: &impl Serialize) -> Fingerprints {
+        let sum = |_| {
+            let mut bytes = Vec::new();
+            let ignores_order = canonical::append(command, &mut bytes).ok()?;
+            ignores_order
+                .then(|| NonZeroU32::new(crc32fast::hash(&bytes)).unwrap_or(NonZeroU32::MAX))
+        };
+        let (canonical, _) = versions::write_in_lowest(sum);
+        Fingerprints { canonical, former: canonical.and_then(|_| former(command)) }
+    }
+
+    /// Returns all checksums under which the table of names may know the serialized `command`. The table stores the
+    /// first one.
+    pub(crate) fn checksums(self, command: &[u8]) -> [u32; 3] {
+        let crc = crc32fast::hash(command);
+        let former = self.former.unwrap_or(crc);
+        [self.canonical.map_or(former, NonZeroU32::get), former, crc]
+    }
+}
+
+fn former(command: &impl Serialize) -> Option<u32> {
     let sum = |_| {
         let mut sum = Sum::default();
         command.serialize(&mut sum).ok().map(|()| sum)
@@ -28,14 +59,11 @@ pub(crate) fn fingerprint(command: &impl Serialize) -> Option<u32> {
     is_unordered.then(|| hasher.finalize())
 }
 
-/// Serde serializes a set in the same way as a list, so only the type name tells them apart. A hash set whose
-/// type name does not end in `HashSet` is treated as a list.
-/// The `HashSet` of `imbl` counts as a list too, because it does not call `collect_seq`.
-pub(super) fn is_hash_set<I>() -> bool {
+fn is_hash_set<I>() -> bool {
     type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"))
 }
 
-/// A serializer that only computes a checksum.
+/// A serializer that only computes [`Fingerprints::former`].
 #[derive(Default)]
 struct Sum {
     hasher: crc32fast::Hasher,
@@ -284,7 +312,7 @@ impl ser::SerializeMap for Unordered<'_> {
 mod tests {
     use std::collections::{HashMap, HashSet};
 
-    use super::fingerprint;
+    use super::Fingerprints;
 
     fn command(list: [u8; 2], last: u32) -> (Vec<u8>, Vec<HashMap<u32, HashSet<u32>>>) {
         let map = (0..20).map(|key| (key, (key..20).chain([last]).collect())).collect();
@@ -292,36 +320,23 @@ mod tests {
     }
 
     #[test]
-    fn equal_commands_have_one_fingerprint_in_any_order() {
-        let all: HashSet<_> = (0..20).map(|_| fingerprint(&command([1, 2], 99))).collect();
-        assert_eq!(all.len(), 1);
-        assert!(!all.contains(&None));
+    fn equal_commands_have_equal_fingerprints_in_any_order() {
+        let first = Fingerprints::of(&command([1, 2], 99));
+        assert!(first.canonical.is_some() && first.former.is_some());
+        assert!((0..20).all(|_| Fingerprints::of(&command([1, 2], 99)) == first));
     }
 
-    /// The manual names this exception, because stored bytes and fingerprints must not change.
     #[test]
-    fn of_imbl_only_the_hash_set_keeps_its_random_order() {
-        fn is_steady<T: serde::Serialize>(make: fn() -> T) -> [bool; 2] {
-            let wrapped = || postcard::to_stdvec(&crate::SelfDescribing::new(make())).unwrap();
-            let retried = || fingerprint(&make()).ok_or(postcard::to_stdvec(&make()).unwrap());
-            [wrapped() == wrapped(), retried() == retried()]
+    fn other_item_or_order_of_a_list_changes_both_fingerprints() {
+        let first = Fingerprints::of(&command([1, 2], 99));
+        for other in [command([2, 1], 99), command([1, 2], 98)].iter().map(Fingerprints::of) {
+            assert!(other.canonical != first.canonical && other.former != first.former);
         }
-
-        assert_eq!(is_steady(|| imbl::HashSet::<u32>::from_iter(0..99_u32)), [false; 2]);
-        assert_eq!(is_steady(|| imbl::OrdSet::<u32>::from_iter(0..99_u32)), [true; 2]);
-        let map = || imbl::HashMap::<u32, u32>::from_iter((0..99_u32).zip(0_u32..));
-        assert_eq!(is_steady(map), [true; 2]);
-    }
-
-    #[test]
-    fn other_item_or_order_of_a_list_changes_the_fingerprint() {
-        let first = fingerprint(&command([1, 2], 99));
-        assert_ne!(fingerprint(&command([2, 1], 99)), first);
-        assert_ne!(fingerprint(&command([1, 2], 98)), first);
     }
 
     #[test]
     fn command_with_a_fixed_order_needs_no_fingerprint() {
-        assert_eq!(fingerprint(&("text", vec![1, 2], HashMap::from([(1, 2)]))), None);
+        let command = ("text", vec![1, 2], HashMap::from([(1, 2)]));
+        assert_eq!(Fingerprints::of(&command), Fingerprints::default());
     }
 }

@@ -18,7 +18,7 @@ use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use self::decoder::Decoder;
-use self::encoder::Encoder;
+use self::encoder::{Encoder, Sorting};
 use super::budget::Budget;
 use super::encode::SerdeError;
 use crate::sync::OnDrop;
@@ -51,13 +51,9 @@ const SOME: &[u8] = b"\xdaSOME";
 /// # Ok::<(), serde_json::Error>(())
 /// ```
 ///
-/// The wrapper sorts maps and hash sets, so that equal values have equal bytes. A map that remembers its
+/// The wrapper sorts maps and std's `HashSet`. A map that remembers its
 /// order of insertion therefore arrives in another order. Only the image of
 /// [`checked_snapshot_of`](crate::checked_snapshot_of) keeps that order.
-///
-/// The exception is `imbl::HashSet`, which serializes like a list, and so keeps its random order. Use
-/// `imbl::OrdSet` in commands and responses. Otherwise healthy nodes count as diverged, or a retry is refused as
-/// another command.
 ///
 /// Wrapping a type changes its bytes, so read the [guide](crate::guide::types) before you wrap a type in a
 /// deployed service. The wrapper stores names, so a renamed field loses its stored values unless it keeps its
@@ -115,15 +111,26 @@ impl<T: fmt::Debug> fmt::Debug for SelfDescribing<T> {
 }
 
 thread_local! {
-    static SORTS: Cell<bool> = const { Cell::new(true) };
+    static SORTING: Cell<Sorting> = const { Cell::new(Sorting::Stored) };
 }
 
 /// Calls `write`, during which the wrapper keeps the order of maps. An image needs this. Suppose that `apply`
 /// takes the oldest entry from an `IndexMap`: a node that has restored a sorted map would take another one.
 pub(super) fn keeping_order<T>(write: impl FnOnce() -> T) -> T {
-    let sorted = SORTS.replace(false);
-    let _restore = OnDrop(move || SORTS.set(sorted));
-    write()
+    with_sorting(Sorting::Nothing, write).0
+}
+
+/// Calls `write`, during which the wrapper writes the canonical form. Also returns whether it has sorted a set that
+/// is stored unsorted.
+pub(super) fn sorting_all_sets<T>(write: impl FnOnce() -> T) -> (T, bool) {
+    let (written, sorting) = with_sorting(Sorting::Canonical { has_sorted_more: false }, write);
+    (written, sorting == Sorting::Canonical { has_sorted_more: true })
+}
+
+fn with_sorting<T>(sorting: Sorting, write: impl FnOnce() -> T) -> (T, Sorting) {
+    let before = SORTING.replace(sorting);
+    let _restore = OnDrop(move || SORTING.set(before));
+    (write(), SORTING.get())
 }
 
 impl<T: Serialize> Serialize for SelfDescribing<T> {
@@ -139,8 +146,9 @@ struct AsCbor<'v, T>(&'v T);
 
 impl<T: Serialize> Serialize for AsCbor<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut encoder = Encoder { bytes: Vec::new(), sorts: SORTS.get() };
-        self.0.serialize(&mut encoder).map_err(ser::Error::custom)?;
+        let mut encoder = Encoder::new(SORTING.get());
+        encoder.part(self.0).map_err(ser::Error::custom)?;
+        SORTING.set(encoder.sorting);
         serializer.serialize_bytes(&encoder.bytes)
     }
 }

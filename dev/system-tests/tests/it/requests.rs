@@ -4,6 +4,7 @@ mod departures;
 mod impaired;
 mod library_version;
 mod panics;
+mod repetitions;
 mod second_founding;
 mod second_wipe;
 mod stops;

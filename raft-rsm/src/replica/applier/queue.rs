@@ -157,6 +157,8 @@ pub(crate) struct Summary {
     pub(crate) skipped: u64,
     /// The running checksum after the reported entry, if it is known and the node keeps a baseline.
     pub(crate) checksum: Option<u32>,
+    /// See `RunningChecksum::depends_on_order_at`.
+    pub(crate) depends_on_order_at: LogIndex,
     /// The time that the applier has spent on entries since the last summary.
     pub(crate) busy_micros: u32,
 }

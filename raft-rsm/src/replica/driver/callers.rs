@@ -182,6 +182,7 @@ impl Callers {
                 let _ = caller.send(result);
             }
         }
+        self.queries.take_read_of_lookups(&read, state.node.last().index);
         let leaderless = self.queries.take_read(read);
         if !leaderless.is_empty() {
             self.retry_or_fail(leaderless, &QueryError::Superseded, state);

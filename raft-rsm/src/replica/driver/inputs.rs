@@ -185,7 +185,7 @@ impl Driver {
         }
         state.clock.told(time, due);
         state.applied = state.applied.max(index);
-        self.duties.applied(last, checksum);
+        self.duties.applied(last, checksum, summary.depends_on_order_at);
         state.node.step(Input::Applied(index));
     }
 

@@ -126,6 +126,11 @@ impl LogClock {
         }
     }
 
+    /// Returns whether the machine has seen a log time above zero. Until then, the cluster is new.
+    pub(crate) fn has_begun(&self) -> bool {
+        !self.told.is_zero()
+    }
+
     /// Records the log time that was passed to the machine, and the machine's next deadline.
     pub(crate) fn told(&mut self, told: Duration, due: Option<Duration>) {
         // Clearing `ticked_at` allows the next tick entry at once. But a deadline of the machine may stay

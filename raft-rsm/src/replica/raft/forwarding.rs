@@ -156,9 +156,9 @@ impl<M: StateMachine> Forwarding<M> {
     ) -> Result<M::Response, ProposeError> {
         let Forwarding { raft, origin } = self;
         self.authorize(&command).map_err(not_admitted)?;
-        let draft = raft.draft(known, command)?;
+        let command = raft.draft(known, command)?;
         let is_repeatable = raft.handle.forwarder.may_repeat(known);
-        let forward = Forward::command(&raft.handle, origin, draft, format::<M>(), is_repeatable);
+        let forward = Forward::command(&raft.handle, origin, command, format::<M>(), is_repeatable);
         forward.run().await?.take().ok_or(ProposeError::Maybe(Uncertain::Stopped))
     }
 

@@ -124,7 +124,10 @@ mod tests {
             }
             1 => return table.close(session),
             2 => return table.activate_version(1),
-            3 | 4 => (table.named(&name, b"command", None, time, limits), AnswerKey::Name(&name)),
+            3 | 4 => (
+                table.named(&name, b"command", Default::default(), time, limits),
+                AnswerKey::Name(&name),
+            ),
             _ => {
                 let answered_below = sequence.saturating_sub((kind / 64).into());
                 let request = SessionRequest { session, sequence, answered_below };

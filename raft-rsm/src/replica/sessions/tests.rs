@@ -172,7 +172,7 @@ fn session_frees_the_memory_of_many_commands_in_flight() {
 fn name_identifies_one_command_until_it_is_forgotten() {
     let mut sessions = Sessions::default();
     let named = |sessions: &mut Sessions, name: &[u8], command: &[u8], at| {
-        let turn = sessions.named(name, command, None, seconds(at), LIMITS);
+        let turn = sessions.named(name, command, Default::default(), seconds(at), LIMITS);
         if turn == Turn::First {
             sessions.answered(AnswerKey::Name(name), Some(command));
         }
@@ -197,7 +197,7 @@ fn sessions_and_names_have_separate_limits() {
     let mut sessions = Sessions::default();
     let name_limits = TableLimits { age_max_nanos: 10_000_000_000, count_max: 2, bytes_max: 522 };
     let named = |sessions: &mut Sessions, name: &[u8], at| {
-        let turn = sessions.named(name, b"command", None, seconds(at), name_limits);
+        let turn = sessions.named(name, b"command", Default::default(), seconds(at), name_limits);
         if turn == Turn::First {
             sessions.answered(AnswerKey::Name(name), Some(b"done"));
         }
@@ -273,7 +273,7 @@ fn table() -> Sessions {
     let id = opened(&mut sessions, 1, 0);
     carry_out(&mut sessions, request(id, 0, 0), 0, b"zero");
     carry_out(&mut sessions, request(id, 1, 0), 0, &[1; 2000]);
-    assert_eq!(sessions.named(b"a", b"one", None, seconds(0), LIMITS), Turn::First);
+    assert_eq!(sessions.named(b"a", b"one", Default::default(), seconds(0), LIMITS), Turn::First);
     sessions.answered(AnswerKey::Name(b"a"), Some(b"done"));
     sessions
 }
@@ -307,7 +307,7 @@ fn frozen_table_hides_later_changes() {
     let frozen = sessions.freeze();
     carry_out(&mut sessions, request(SessionId(1), 2, 2), 9, b"two");
     opened(&mut sessions, 2, 9);
-    let _ = sessions.named(b"b", b"two", None, seconds(9), LIMITS);
+    let _ = sessions.named(b"b", b"two", Default::default(), seconds(9), LIMITS);
     sessions.expire(seconds(1000));
     let mut after = Vec::new();
     frozen.write_to(&mut after).unwrap();
@@ -326,7 +326,7 @@ fn session_refusal_ignores_response_length_in_version_1() {
         let in_session = in_session.filter(|turn| matches!(turn, Turn::Refused(_))).count();
         let roomy = TableLimits { count_max: 100, ..LIMITS };
         let names = (0..40_u8).map(|name| {
-            let turn = sessions.named(&[name], b"command", None, seconds(1), roomy);
+            let turn = sessions.named(&[name], b"command", Default::default(), seconds(1), roomy);
             if turn == Turn::First {
                 sessions.answered(AnswerKey::Name(&[name]), Some(answer));
             }
@@ -386,7 +386,16 @@ fn restored_table_behaves_like_the_original() {
                     format!("{:?}", carry_out(sessions, request, now, &answer))
                 }
                 Step::Named(name, command) => {
-                    format!("{:?}", sessions.named(&[name], &[command], None, seconds(now), LIMITS))
+                    format!(
+                        "{:?}",
+                        sessions.named(
+                            &[name],
+                            &[command],
+                            Default::default(),
+                            seconds(now),
+                            LIMITS
+                        )
+                    )
                 }
                 Step::Wait(some) => {
                     sessions.expire(seconds(now + u64::from(some)));

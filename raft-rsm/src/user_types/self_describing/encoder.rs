@@ -1,5 +1,6 @@
 //! Writes a value as CBOR. The bytes are stored and compared, so they must not change: see `docs/internals/formats.md`.
 
+use std::any::type_name;
 use std::convert::Infallible;
 
 use cbor4ii::core::enc::{self, Encode};
@@ -8,16 +9,29 @@ use serde::Serialize;
 use serde::ser::{self, Serializer};
 
 use super::SOME;
+use crate::user_types::containers::{container, is_list, is_set};
 use crate::user_types::encode::SerdeError;
-use crate::user_types::fingerprint::is_hash_set;
 use crate::versions::ABSENT;
 
 type Done = Result<(), SerdeError>;
 
+/// Which collections are sorted by the bytes of their keys.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Sorting {
+    Nothing,
+    /// Maps, and the sets whose name is certain and ends in `HashSet`.
+    Stored,
+    /// Maps and all sets. These bytes are only compared, so it does no harm if a list is taken for a set.
+    Canonical {
+        has_sorted_more: bool,
+    },
+}
+
 pub(super) struct Encoder {
     pub(super) bytes: Vec<u8>,
-    /// Whether maps and hash sets are sorted by the bytes of their keys.
-    pub(super) sorts: bool,
+    pub(super) sorting: Sorting,
+    /// The type whose `Serialize` has got this encoder last.
+    type_name: &'static str,
 }
 
 impl enc::Write for Encoder {
@@ -30,6 +44,15 @@ impl enc::Write for Encoder {
 }
 
 impl Encoder {
+    pub(super) fn new(sorting: Sorting) -> Encoder {
+        Encoder { bytes: Vec::new(), sorting, type_name: "" }
+    }
+
+    pub(super) fn part<T: Serialize + ?Sized>(&mut self, part: &T) -> Done {
+        self.type_name = type_name::<T>();
+        part.serialize(self)
+    }
+
     fn put(&mut self, item: impl Encode) -> Done {
         item.encode(self).map_err(SerdeError::new)
     }
@@ -67,17 +90,28 @@ struct Item {
 
 impl Collection<'_> {
     fn unordered(self) -> Self {
-        Collection { to_sort: self.encoder.sorts.then(Vec::new), ..self }
+        Collection { to_sort: (self.encoder.sorting != Sorting::Nothing).then(Vec::new), ..self }
+    }
+
+    /// Sorts a set that is stored unsorted, if the encoder writes the canonical form.
+    fn canonical_if(self, is_set: impl FnOnce() -> bool) -> Self {
+        match &mut self.encoder.sorting {
+            Sorting::Canonical { has_sorted_more } if is_set() => {
+                *has_sorted_more = true;
+                self.unordered()
+            }
+            Sorting::Canonical { .. } | Sorting::Stored | Sorting::Nothing => self,
+        }
     }
 
     fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Done {
         self.key_start = self.encoder.bytes.len();
-        key.serialize(&mut *self.encoder)
+        self.encoder.part(key)
     }
 
     fn value(&mut self, value: &(impl Serialize + ?Sized)) -> Done {
         let key_end = self.encoder.bytes.len();
-        value.serialize(&mut *self.encoder)?;
+        self.encoder.part(value)?;
         match self.encoder.bytes.len() == key_end {
             // The field is from a later version. The bytes must equal those of a program that lacks it.
             true => self.encoder.bytes.truncate(self.key_start),
@@ -162,7 +196,7 @@ impl<'e> Serializer for &'e mut Encoder {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
         let start = self.bytes.len();
-        value.serialize(&mut *self)?;
+        self.part(value)?;
         let content = &self.bytes[start..];
         if content == [marker::NULL] || content.starts_with(SOME) {
             self.bytes.splice(start..start, SOME.iter().copied());
@@ -183,7 +217,7 @@ impl<'e> Serializer for &'e mut Encoder {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Done {
-        value.serialize(self)
+        self.part(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -193,16 +227,21 @@ impl<'e> Serializer for &'e mut Encoder {
         variant: &str,
         value: &T,
     ) -> Done {
-        value.serialize(self.variant(variant)?)
+        self.variant(variant)?.part(value)
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Collection<'e>, SerdeError> {
-        self.array()
+        let name = self.type_name;
+        Ok(self.array()?.canonical_if(|| !is_list(name)))
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
         let array = self.array()?;
-        let mut array = if is_hash_set::<I>() { array.unordered() } else { array };
+        let name = type_name::<I>();
+        let mut array = match container(name).ends_with("HashSet") {
+            true => array.unordered(),
+            false => array.canonical_if(|| is_set(name)),
+        };
         items.into_iter().try_for_each(|item| array.element(&item))?;
         array.finish()
     }

@@ -19,7 +19,7 @@ pub(super) enum Program {
     Stricter,
     /// Adds the amount, but gives another response.
     Reworded,
-    /// Adds the amount, and responds with a `HashSet` in random order.
+    /// Adds the amount, and responds with a list in random order.
     Unordered,
     Panicking,
 }
@@ -69,7 +69,7 @@ where
     S: Clone + Serialize + DeserializeOwned + Send + 'static,
 {
     type Command = (u64, C);
-    type Response = HashSet<u8>;
+    type Response = Vec<u8>;
     type Query = ();
     type Answer = u64;
 
@@ -77,17 +77,17 @@ where
         Some("ledger")
     }
 
-    fn apply(&mut self, _: &Context, (amount, phase): (u64, C)) -> HashSet<u8> {
+    fn apply(&mut self, _: &Context, (amount, phase): (u64, C)) -> Vec<u8> {
         let response = match if amount == LARGE { self.program } else { Program::First } {
             Program::First => 0..1,
-            Program::Stricter => return HashSet::new(),
+            Program::Stricter => return Vec::new(),
             Program::Reworded => 1..2,
             Program::Unordered => 0..100,
             Program::Panicking => panic!("a planned panic"),
         };
         self.state.0 += amount;
         self.last_phase = Some(phase);
-        response.collect()
+        response.collect::<HashSet<u8>>().into_iter().collect()
     }
 
     fn query(&self, (): ()) -> u64 {

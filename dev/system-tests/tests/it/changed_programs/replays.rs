@@ -67,27 +67,34 @@ fn refused_replay_leaves_no_wrong_database() {
 }
 
 #[test]
-fn changed_replay_of_a_single_node_is_a_warning() {
+fn changed_replay_of_a_single_voter_is_refused() {
+    let mut site = ledgers(Kind::Files, &[1], First, 1024);
+    site.add(LARGE);
+    site.wait_for_protection(&[1], Stricter);
+    refuse(&mut site, &[1], Stricter);
+    let value = refuse(&mut site, &[1], Reworded);
+    site.run(&[1], First);
+    site.all_show(LARGE + 1);
+    site.set_options(options(1024, value));
+    site.run(&[1], Reworded);
+    site.all_show(LARGE + 1);
+}
+
+#[test]
+fn replay_that_differs_from_an_unconfirmed_one_is_a_warning() {
     // A caller gets its response before the node records the checksum, so an immediate stop could miss it.
     let add_and_record = |site: &Site, amount| {
         site.add(amount);
         site.wait_for(&[1], |status| status.applied == status.last.index);
     };
-    let mut site = ledgers(Kind::Files, &[1], First, 1024);
+    let mut site = ledgers(Kind::Files, &ALL, First, 1024);
+    site.stop(3);
     add_and_record(&site, LARGE);
     site.stop(1);
     site.trial(1, Stricter).unwrap();
     site.run(&[1], Stricter);
     site.wait_for(&[1], |status| status.replay_differs_at.is_some());
-    add_and_record(&site, 1);
-    site.all_show(2);
-
-    site.run(&[1], First);
-    add_and_record(&site, 0);
-    assert_eq!(site.nodes[&1].status().replay_differs_at, None);
-    site.run(&[1], Reworded);
-    add_and_record(&site, 0);
-    assert!(site.nodes[&1].status().replay_differs_at.is_some());
+    assert_eq!(site.stale_sum(1), Some(1));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Every cluster has version 3 of the library before its first command.
+//! A new cluster has the latest version of the library before its first command, unless `version_max` holds it at 3.
 
 use raft_rsm::{Begin, Context, StateMachine, block_on};
 use test_cluster::{Kind, Site, on_each_kind, snapshots_of};
@@ -30,20 +30,23 @@ impl<const VERSION: u32> StateMachine for HasDate<VERSION> {
 }
 
 #[track_caller]
-fn assert_first_command_has_version_3<const VERSION: u32>(site: &Site<HasDate<VERSION>>) {
+fn assert_first_command_has<const VERSION: u32>(library: u32, site: &Site<HasDate<VERSION>>) {
     assert_eq!(block_on(site.client.propose_once(b"first", &())), Ok(true));
     let ids = Vec::from_iter(site.nodes.keys().copied());
-    site.wait_for(&ids, |status| status.library_version == 3);
+    site.wait_for(&ids, |status| status.library_version == library);
 }
 
-fn version_max_does_not_hold_version_3_back(kind: Kind) {
+fn version_max_holds_the_library_at_version_3(kind: Kind) {
     let mut site = Site::stopped(kind, 3, |_| HasDate::<2>);
     site.set_options(|options| options.version_max = 0).found(&[1, 2, 3]);
-    assert_first_command_has_version_3(&site);
+    assert_first_command_has(3, &site);
+    site.set_options(|_| ());
+    (1..=3).for_each(|id| site.restart(id));
+    site.wait_for(&[1, 2, 3], |status| status.library_version == 4);
 }
 
 on_each_kind! {
-    version_max_does_not_hold_version_3_back
+    version_max_holds_the_library_at_version_3
 }
 
 fn begin_without_node_3<const VERSION: u32>() -> Site<HasDate<VERSION>> {
@@ -54,9 +57,9 @@ fn begin_without_node_3<const VERSION: u32>() -> Site<HasDate<VERSION>> {
 }
 
 #[test]
-fn member_that_never_starts_does_not_hold_version_3_back() {
-    assert_first_command_has_version_3(&begin_without_node_3::<1>());
+fn member_that_never_starts_does_not_hold_the_library_back() {
+    assert_first_command_has(4, &begin_without_node_3::<1>());
     let site = begin_without_node_3::<2>();
-    assert_first_command_has_version_3(&site);
+    assert_first_command_has(4, &site);
     assert_eq!(site.leader().status().version, 0, "node 3 may lack version 2 of the machine");
 }

@@ -25,6 +25,8 @@ enum Stage {
     Index(LogIndex),
     /// The core confirms this read.
     Read(ReadId),
+    /// The core confirms this read, and the queries then wait for the leader's last entry.
+    ReadAndLog(ReadId),
     /// The node has lost its leader, and expects another one soon.
     Leader,
 }
@@ -69,6 +71,19 @@ impl Queries {
 
     pub(crate) fn wait_for_read(&mut self, read: ReadId, queries: Vec<Query>) {
         self.put(Stage::Read(read), queries);
+    }
+
+    pub(crate) fn wait_for_read_and_log(&mut self, read: ReadId, lookups: Vec<Query>) {
+        self.put(Stage::ReadAndLog(read), lookups);
+    }
+
+    /// Takes the core's result for a read, for the lookups among the queries. `last` is the end of the log.
+    pub(super) fn take_read_of_lookups(&mut self, read: &Read, last: LogIndex) {
+        let Some(lookups) = self.groups.remove(&Stage::ReadAndLog(read.id)) else { return };
+        match read.index {
+            Ok(_) => self.wait_for_index(last, lookups),
+            Err(_) => self.fail(lookups, &QueryError::Superseded),
+        }
     }
 
     pub(crate) fn wait_for_index(&mut self, index: LogIndex, queries: Vec<Query>) {

@@ -5,7 +5,7 @@
 //!
 //! - If all voters agree, the checksum is *confirmed*, and a replay with other responses is refused. A majority is
 //!   not enough, because it may already run a wrong program. While one voter has the previous program, that program
-//!   has given each confirmed checksum, so it can return on all nodes.
+//!   has given each confirmed checksum, so it can return on all nodes. A single voter confirms its own checksums.
 //! - If a voter differs from a majority, that majority lists it in the status, which halts a rollout.
 //!
 //! Invariant: a program replaces no record before it has passed the check against that record. Otherwise a
@@ -20,7 +20,7 @@ use raft_core::{EntryId, LogIndex, NodeId};
 use self::confirmations::{Confirmations, Outcome};
 use super::NEVER;
 use super::divergence::DivergenceCheck;
-use crate::replica::checksum::{ChecksumPoint, covers};
+use crate::replica::checksum::{ChecksumPoint, covers, next_reset};
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::program_check::{Acceptance, GO_BACK, ProgramCheck, UNREPEATABLE};
@@ -46,6 +46,8 @@ pub(super) struct Recording {
     latest: Option<(EntryId, u32)>,
     /// Whether the present state is known to have a checksum. A snapshot of a node without the check has none.
     has_checksum: bool,
+    /// See `RunningChecksum::depends_on_order_at`. It is current as of `State::applied`.
+    pub(super) depends_on_order_at: LogIndex,
     applied_at_last_step: LogIndex,
     /// The result of the exchange, as of the latest run.
     outcome: Outcome,
@@ -82,6 +84,7 @@ impl Recording {
             commands: Some(check.commands.clone()),
             latest: None,
             has_checksum: false,
+            depends_on_order_at: LogIndex::ZERO,
             applied_at_last_step: LogIndex::ZERO,
             outcome: Outcome::default(),
             was_disputed: !check.baseline.differing.is_empty() || check.baseline.outvoted.is_some(),
@@ -293,10 +296,13 @@ impl Recording {
         let is_trusted = self.baseline.outvoted.is_none();
         let replayed = self.confirmations.recorded().filter(|it| it.id.index > snapshot);
         self.baseline.checksums = replayed.filter(|it| it.is_confirmed || is_trusted).collect();
+        if other_voters(state).is_empty() {
+            self.confirm_alone(snapshot, state.applied);
+        }
         // After a replay that has differed, the voters may confirm a wrong program. The previous one must still start.
         let own = state.node.id();
         self.baseline.differing.extend(self.confirmations.differs_at.map(|index| (own, index)));
-        // A single voter refuses no replay. But it must not take its next wrong program for another rollback.
+        // A single voter must not take its next wrong program for another rollback.
         if self.is_dispute_over && other_voters(state).is_empty() {
             self.baseline.differing.clear();
         }
@@ -304,6 +310,19 @@ impl Recording {
         state.actions.push(Action::SaveBaseline(Box::new(self.baseline.clone())));
         self.is_unsaved = false;
         self.save_at = state.after(SAVE_EACH);
+    }
+
+    /// Confirms the checksums of a single voter, unless a replay from `snapshot` may differ with the right program.
+    fn confirm_alone(&mut self, snapshot: LogIndex, applied: LogIndex) {
+        if self.confirmations.differs_at.is_some_and(|index| index > snapshot) {
+            return;
+        }
+        let unordered = self.depends_on_order_at;
+        for recorded in &mut self.baseline.checksums {
+            let index = recorded.id.index;
+            let is_repeatable = unordered <= snapshot || index > next_reset(unordered);
+            recorded.is_confirmed |= is_repeatable && index <= applied;
+        }
     }
 
     /// Saves the baseline for the last time.

@@ -55,7 +55,8 @@ impl Offers {
 pub(super) fn lower(one: SupportedVersions, other: SupportedVersions) -> SupportedVersions {
     SupportedVersions {
         machine: one.machine.min(other.machine),
-        library: one.library.min(other.library),
+        library: one.offered_library().min(other.offered_library()),
+        holds_library_back: false,
         migrations: None,
     }
 }

@@ -70,7 +70,7 @@ impl Trial {
             trial.stage = Stage::Running;
             let version = target.machine;
             let rules = Rules {
-                library: state.in_force.library.max(target.library),
+                library: state.in_force.library.max(target.offered_library()),
                 date_offset: nanos(state.date.latest().unwrap_or_default())
                     .wrapping_sub(nanos(time)),
             };

@@ -1,0 +1,47 @@
+//! Tells sets from lists. serde serializes both in the same way, so only the name of the type shows the difference.
+//!
+//! A sequence arrives in one of two ways. The containers of std pass themselves to `collect_seq`, so their name is
+//! certain. Other crates call `serialize_seq`, and then a wrapper with `#[serde(transparent)]` can hide the name. Such
+//! a sequence counts as a set unless its name shows a list, because a hash set that is taken for a list stops a healthy
+//! node. The opposite mistake only overlooks a changed order.
+
+/// Types that pass the serialization on to their first parameter, or that iterate over it.
+const WRAPPERS: [&str; 7] = [
+    "alloc::borrow::",
+    "alloc::boxed::",
+    "alloc::rc::",
+    "alloc::sync::",
+    "core::cell::",
+    "core::iter::",
+    "std::sync::",
+];
+
+/// Returns the path of the type `name` without parameters, references and wrappers. An array or a slice gives `[`.
+pub(super) fn container(mut name: &str) -> &str {
+    loop {
+        name = name.trim_start_matches("'_, ").trim_start_matches('&').trim_start_matches("mut ");
+        match name.split_once('<') {
+            _ if name.starts_with('[') => return "[",
+            Some((path, inner)) if WRAPPERS.iter().any(|it| path.starts_with(it)) => name = inner,
+            Some((path, _)) => return path,
+            None => return name,
+        }
+    }
+}
+
+/// Returns whether the argument of `collect_seq` is a set, or iterates over a hash table.
+#[inline]
+pub(super) fn is_set(name: &str) -> bool {
+    // The compiler evaluates this for each type, so a `Vec` costs no search.
+    !name.starts_with("&alloc::vec::Vec<") && names_set(container(name))
+}
+
+fn names_set(path: &str) -> bool {
+    path.ends_with("Set") || path.contains("::hash::") || path.starts_with("hashbrown::")
+}
+
+/// Returns whether a type that calls `serialize_seq` is a list, such as `imbl::Vector` or `SmallVec`.
+pub(super) fn is_list(name: &str) -> bool {
+    let last = container(name).rsplit("::").next().unwrap_or_default();
+    ["Vec", "List", "Deque", "Array"].iter().any(|word| last.contains(word))
+}
