@@ -6,14 +6,55 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_rsm::{Context, SnapshotView, StateMachine};
+use raft_rsm::{Context, NodeId, SnapshotView, StateMachine};
 use serde::{Deserialize, Serialize};
 
-#[derive(Copy, Clone, PartialEq, Eq, Serialize, Deserialize)]
+use crate::hash_table::HashTables;
+
+#[derive(Copy, Clone, Serialize, Deserialize)]
 pub(crate) enum Command {
     Plain,
     /// The changed program gives another response to this command.
     Affected,
+    /// Has the same effect as `Plain`.
+    Unordered(HashTables),
+}
+
+/// The commands of a client whose developer has swapped two variants. A node would read `Plain` as `Affected`.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Command")]
+pub(crate) enum Swapped {
+    Affected,
+    Plain,
+    Unordered(HashTables),
+}
+
+/// The state machine that such a client takes its types from. No node runs it.
+impl StateMachine for Swapped {
+    type Command = Swapped;
+    type Response = <Edited as StateMachine>::Response;
+    type Query = ();
+    type Answer = bool;
+
+    fn service_name() -> Option<&'static str> {
+        Edited::service_name()
+    }
+
+    fn apply(&mut self, _: &Context, _: Swapped) -> Self::Response {
+        (false, HashTables::in_order(0))
+    }
+
+    fn query(&self, (): ()) -> bool {
+        false
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::checked_snapshot_of(&())
+    }
+
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut (), image)
+    }
 }
 
 /// The program of one node, and what its machines have done. It outlasts the node's processes.
@@ -29,6 +70,10 @@ pub(crate) struct Conduct {
     pub(crate) has_taken_wrong_state: bool,
     /// Whether the changed program has restored a state in which the previous one had applied the affected command.
     pub(crate) has_taken_old_state: bool,
+    /// Whether any machine of the node has applied the affected command.
+    pub(crate) has_applied_affected: bool,
+    /// The order of the hash tables in the latest machine's responses.
+    order: u64,
     /// The number of queries that a wrong state has answered.
     pub(crate) wrong_answers: u64,
     /// The number of images of a wrong state, for snapshots and for databases.
@@ -39,19 +84,33 @@ pub(crate) struct Conduct {
 pub(crate) struct Installation(Arc<Mutex<Conduct>>);
 
 impl Installation {
+    pub(crate) fn of(node: NodeId) -> Installation {
+        Installation(Arc::new(Mutex::new(Conduct { order: node.0, ..Conduct::default() })))
+    }
+
     pub(crate) fn lock(&self) -> MutexGuard<'_, Conduct> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn machine(&self) -> Edited {
-        let is_changed = self.lock().is_changed;
-        self.lock().has_run_changed |= is_changed;
-        Edited { is_changed, is_wrong: false, has_old_response: false, installation: self.clone() }
+        let mut conduct = self.lock();
+        conduct.has_run_changed |= conduct.is_changed;
+        conduct.order += 1;
+        let Conduct { is_changed, order, .. } = *conduct;
+        let tables = HashTables::in_order(order);
+        Edited {
+            is_changed,
+            tables,
+            is_wrong: false,
+            has_old_response: false,
+            installation: self.clone(),
+        }
     }
 }
 
 pub(crate) struct Edited {
     is_changed: bool,
+    tables: HashTables,
     is_wrong: bool,
     /// Whether the previous program has applied the affected command.
     has_old_response: bool,
@@ -61,7 +120,7 @@ pub(crate) struct Edited {
 impl StateMachine for Edited {
     type Command = Command;
     /// Only the affected command shows the change. The library must not rely on later responses.
-    type Response = bool;
+    type Response = (bool, HashTables);
     type Query = ();
     /// Whether the state is wrong.
     type Answer = bool;
@@ -74,12 +133,15 @@ impl StateMachine for Edited {
         true
     }
 
-    fn apply(&mut self, _: &Context, command: Command) -> bool {
-        let differs = self.is_changed && command == Command::Affected;
+    fn apply(&mut self, _: &Context, command: Command) -> (bool, HashTables) {
+        let is_affected = matches!(command, Command::Affected);
+        let differs = self.is_changed && is_affected;
         self.is_wrong |= differs;
-        self.has_old_response |= !self.is_changed && command == Command::Affected;
-        self.installation.lock().is_wrong = self.is_wrong;
-        differs
+        self.has_old_response |= !self.is_changed && is_affected;
+        let mut conduct = self.installation.lock();
+        conduct.is_wrong = self.is_wrong;
+        conduct.has_applied_affected |= is_affected;
+        (differs, self.tables)
     }
 
     fn query(&self, (): ()) -> bool {

@@ -89,6 +89,7 @@ pub mod event;
 pub mod executor;
 mod expected_errors;
 pub mod faults;
+mod hash_table;
 pub mod history;
 #[doc(hidden)]
 pub mod hosts;

@@ -6,11 +6,11 @@ mod panicking;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use raft_rsm::{ClientError, Context, LogIndex, SnapshotView, StateMachine};
+use raft_rsm::{Admission, ClientError, Context, LogIndex, SnapshotView, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::event::Digest;
@@ -23,10 +23,19 @@ use crate::workload::{Factory, Session, Workload, command_failed};
 /// over the slowest link takes longer than any election timeout that a plan can choose.
 const SLOW_LINK_VALUE_BYTES_MAX: usize = 20_000;
 
+/// The admission refuses an outdated write if its value begins with these bytes. The values of other writes begin with
+/// zeros or with a small number.
+const CHECKED_EARLY: &[u8] = b"checked early";
+
+/// The reason for that refusal.
+const OUTDATED: &str = "the register has a later version";
+
 /// A set of registers. The version of a register is the number of its writes.
 #[derive(Clone, Debug, Default)]
 pub struct Registers {
     registers: BTreeMap<u8, Register>,
+    /// The version of each register, for the admission. It may lag, because a restore leaves it alone.
+    published: Arc<Mutex<BTreeMap<u8, u64>>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -85,7 +94,21 @@ impl StateMachine for Registers {
         let value = Bytes::from(value);
         self.registers
             .insert(register, Register { version: version + 1, value, written_at: context.index });
+        self.published.lock().unwrap_or_else(PoisonError::into_inner).insert(register, version + 1);
         Written::Done(version + 1)
+    }
+
+    /// Like a quota, this refuses the repetition of a write because of that write's own effect.
+    fn admission(&self) -> Admission<Write> {
+        let published = Arc::clone(&self.published);
+        Arc::new(move |write| {
+            let published = published.lock().unwrap_or_else(PoisonError::into_inner);
+            let is_outdated = published.get(&write.register) > Some(&write.version);
+            match is_outdated && write.value.starts_with(CHECKED_EARLY) {
+                true => Err(OUTDATED.to_owned()),
+                false => Ok(()),
+            }
+        })
     }
 
     fn query(&self, register: u8) -> Option<(u64, Vec<u8>)> {

@@ -12,7 +12,10 @@ use std::sync::{Arc, Mutex};
 
 use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::LogIndex;
-use raft_rsm::{Context, SnapshotView, StateMachine};
+use raft_rsm::{Admission, Context, SnapshotView, StateMachine};
+
+/// The reason why the admission refuses a command.
+pub(super) const APPLIED: &str = "the group has this command";
 
 /// The number of applied commands, and the last of these commands.
 pub(super) type State = (usize, u64);
@@ -59,6 +62,15 @@ impl StateMachine for Chain {
         self.checks.applies(self.group, self.state, context.index, command);
         self.state = (self.state.0 + 1, command);
         self.state
+    }
+
+    /// Like a quota, this refuses the repetition of a command because of that command's own effect.
+    fn admission(&self) -> Admission<u64> {
+        let (group, checks) = (self.group, Arc::clone(&self.checks));
+        Arc::new(move |command| match checks.of(group, |it| it.commands.contains(command)) {
+            true => Err(APPLIED.to_owned()),
+            false => Ok(()),
+        })
     }
 
     fn query(&self, (): ()) -> State {

@@ -16,10 +16,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::{join_all, join3, join5};
 use raft_rsm::host::{GroupError, GroupId, HostClient, HostOptions};
-use raft_rsm::{Consistency, NodeId};
+use raft_rsm::{ClientError, Consistency, NodeId};
 
 use super::ballast::Ballast;
-use super::chain::{Chain, Checks};
+use super::chain::{APPLIED, Chain, Checks};
 use super::seeds::WARM_UP;
 use super::{Counts, Setup, World, lock};
 use crate::Random;
@@ -374,10 +374,18 @@ impl Story<'_> {
                         .await
                         .map_err(|error| error.may_take_effect())
                 }
-                _ => client
-                    .propose_once(&name, &command)
-                    .await
-                    .map_err(|error| error.may_take_effect()),
+                _ => {
+                    let mut result = client.propose_once(&name, &command).await;
+                    if result.is_ok() && random.chance(0.3) {
+                        world.count("repetitions that the admission would refuse");
+                        let again = client.propose_once(&name, &command).await;
+                        let refusal = ClientError::NotAdmitted { reason: APPLIED.to_owned() };
+                        if again.as_ref().err().is_none_or(|error| *error == refusal) {
+                            result = again;
+                        }
+                    }
+                    result.map_err(|error| error.may_take_effect())
+                }
             };
             world.count(if result.is_ok() { "answered commands" } else { "failed commands" });
             checks.proposed(*id, before, command, result);

@@ -169,7 +169,7 @@ impl Watch {
     }
 
     pub(super) fn installation(&self, host: NodeId) -> Installation {
-        lock(&self.installations).entry(host).or_default().clone()
+        lock(&self.installations).entry(host).or_insert_with(|| Installation::of(host)).clone()
     }
 
     fn timeline_of(&self, id: GroupId) -> Option<&Timeline> {

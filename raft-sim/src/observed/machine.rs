@@ -19,6 +19,7 @@ use super::effort::{AFTER_LONG_WORK, Effort, STALL, is_inline, stated_cost};
 use super::refusals::unreadable_view;
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
+use crate::hash_table::in_fixed_order;
 use crate::model::machine::save;
 use crate::random::Random;
 
@@ -279,7 +280,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
             folder.uncommitted = folder.uncommitted.saturating_add(1);
         }
         self.trial = self.trial.map(|(term, _)| (term, true));
-        let answered = Digest::of_value(&response);
+        let answered = in_fixed_order(|| Digest::of_value(&response));
         if let Some(encoded) = encoded {
             ledger.applied(context, encoded, answered);
         }

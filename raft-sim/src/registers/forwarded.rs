@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_rsm::raft_core::{NodeId, Role};
 use raft_rsm::{ProposeError, SessionRequest};
 
-use super::{ReadsAndWrites, Registers, Write, Written, outcome, request};
+use super::{CHECKED_EARLY, OUTDATED, ReadsAndWrites, Registers, Write, Written, outcome, request};
 use crate::cluster::{Cluster, Deduplication};
 use crate::history::Ended;
 use crate::random::Random;
@@ -18,6 +18,10 @@ const FORWARDED_CHANCE: f64 = 0.3;
 /// The chance that a client closes its session at a node after a write. Otherwise the client keeps the session,
 /// which may then expire, or outlive its node.
 const CLOSE_CHANCE: f64 = 0.4;
+
+/// The share of the writes with a name or a session that the admission may refuse. The client repeats such a write even
+/// after a response, as if that response had been lost.
+const CHECKED_CHANCE: f64 = 0.5;
 
 /// Clients use idempotency keys only if the nodes remember them for at least this time, which is
 /// longer than any operation.
@@ -52,9 +56,16 @@ pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Wri
         2 if may_fail => open_session(&cluster, *random.choose(&nodes)).await,
         _ => Deduplication::None,
     };
+    let is_checked = !matches!(known, Deduplication::None) && random.chance(CHECKED_CHANCE);
+    let prefix = if is_checked { CHECKED_EARLY } else { &[] };
+    let write = &Write { value: [prefix, &write.value].concat(), ..*write };
     let mut attempts = Attempts { cluster, nodes, random, known, may_fail, outcomes: Vec::new() };
     let call = async {
-        match attempts.run(write).await {
+        let mut result = attempts.run(write).await;
+        if is_checked && matches!(result, Ok(Written::Done(_))) {
+            result = attempts.repeat(write).await.unwrap_or(result);
+        }
+        match result {
             Ok(written) => outcome(Ok((written, false))),
             Err(error) if error.may_take_effect() => Ended::Maybe,
             Err(_) => Ended::Failed,
@@ -115,6 +126,10 @@ async fn write_in_session(
     true
 }
 
+fn is_outdated(error: &ProposeError) -> bool {
+    matches!(error, ProposeError::NotAdmitted { problem } if problem == OUTDATED)
+}
+
 /// The attempts of one write, each at a random node.
 struct Attempts {
     cluster: Cluster<Registers>,
@@ -122,7 +137,7 @@ struct Attempts {
     random: Random,
     known: Deduplication,
     may_fail: bool,
-    /// For each attempt at a node other than the leader: the name of the summary's counter for its outcome.
+    /// The names of the summary's counters for the outcomes of the attempts.
     outcomes: Vec<&'static str>,
 }
 
@@ -141,6 +156,10 @@ impl Attempts {
                 Ok(written) => return Ok(written),
                 Err(error) => error,
             };
+            // A copy that is applied later would find a later version too, so this refusal is final.
+            if is_outdated(&error) {
+                return Err(error);
+            }
             let is_known = !matches!(self.known, Deduplication::None);
             let is_removed = self.cluster.status(node).is_some_and(|it| it.is_removed());
             let departs = error == ProposeError::Stopped || is_removed;
@@ -162,6 +181,15 @@ impl Attempts {
                 self.nodes = members;
             }
         }
+    }
+
+    /// Sends a successful write again. Returns the new result if it is final, so that the checkers judge that one.
+    async fn repeat(&mut self, write: &Write) -> Option<Result<Written, ProposeError>> {
+        let node = *self.random.choose(&self.nodes);
+        let result = self.attempt(node, write).await;
+        self.outcomes
+            .extend(result.is_ok().then_some("repetitions that the admission would refuse"));
+        Some(result).filter(|it| it.as_ref().err().is_none_or(is_outdated))
     }
 
     async fn attempt(&mut self, node: NodeId, write: &Write) -> Result<Written, ProposeError> {

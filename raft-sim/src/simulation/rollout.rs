@@ -9,9 +9,11 @@
 //! back, unless that node had stored its wrong state before it was outvoted.
 //!
 //! - `checker.rs`: what a node with a wrong state must not do.
+//! - `clients.rs`: clients with other types, and repetitions in another order.
 //! - `unfinished.rs`: wrong majorities and accepted changes.
 
 mod checker;
+mod clients;
 mod unfinished;
 
 use std::collections::BTreeMap;
@@ -20,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{join, join3, select};
+use futures::future::{join3, select};
 use raft_rsm::{Client, ClientOptions, Consistency, NodeId, Options, Status};
 
 use self::checker::{CHANGED_MACHINES, Guard, Phase};
@@ -192,7 +194,12 @@ impl Story {
     async fn run(mut self, earlier: Vec<Planned>, later: Vec<Planned>, recorder: Arc<Recorder>) {
         let Story { cluster, nemesis, .. } = &self;
         cluster.start_all();
-        join(nemesis.schedule(&earlier, FAULTS_LAST), self.work_until(FAULTS_LAST)).await;
+        let faults = nemesis.schedule(&earlier, FAULTS_LAST);
+        let careless = self.run_careless_clients(FAULTS_LAST);
+        if let ((), (), Err(problem)) = join3(faults, self.work_until(FAULTS_LAST), careless).await
+        {
+            return recorder.violate(cluster.now(), CHANGED_MACHINES, problem);
+        }
         self.heal().await;
         nemesis.recover(RECOVERED_WITHIN).await;
         self.propose(Command::Plain).await;
@@ -210,8 +217,11 @@ impl Story {
         self.voters_compare(&voters).await?;
         let one = *self.rollout.random.choose(&members);
         let kind = match (voters.len(), self.rollout.kind) {
-            // No other voter confirms the checksums of a single voter, and only a majority of states outvotes.
-            (1, _) => return Ok(()),
+            // Only a majority of states outvotes.
+            (1, _) => {
+                self.guard.count("changed programs of a single voter");
+                Kind::ReplayOfAll
+            }
             (full, Kind::Outvoted) if 2 * (full - 1) <= voter_count => Kind::ReplayOfAll,
             (_, kind) => kind,
         };

@@ -48,7 +48,6 @@ struct State {
     counts: BTreeMap<String, u64>,
 }
 
-#[derive(Default)]
 struct Node {
     installation: Installation,
     /// The number of wrong images that the node had made before the present phase.
@@ -57,7 +56,8 @@ struct Node {
 
 impl Guard {
     pub(super) fn installation(&self, id: NodeId) -> Installation {
-        self.lock().nodes.entry(id).or_default().installation.clone()
+        let new = || Node { installation: Installation::of(id), earlier_images: 0 };
+        self.lock().nodes.entry(id).or_insert_with(new).installation.clone()
     }
 
     pub(super) fn enter(&self, phase: Phase) {

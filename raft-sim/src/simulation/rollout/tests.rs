@@ -4,7 +4,16 @@ use crate::plan::Bounds;
 type Plant = fn(&AnyCluster, NodeId);
 
 fn run(seed: u64, kind: Kind, plant: Plant) -> Result<BTreeMap<String, u64>, String> {
-    let bounds = Bounds { nodes: Some(3), ..Bounds::default() };
+    run_on(3, seed, kind, plant)
+}
+
+fn run_on(
+    nodes: usize,
+    seed: u64,
+    kind: Kind,
+    plant: Plant,
+) -> Result<BTreeMap<String, u64>, String> {
+    let bounds = Bounds { nodes: Some(nodes), ..Bounds::default() };
     let plan = Plan::draw(seed, &bounds).unwrap();
     let guard = Guard::default();
     let rollout = Rollout { kind, random: Random::new(seed), plant };
@@ -42,6 +51,19 @@ fn outvoted_node_stays_out_until_previous_machine_returns() {
 fn changed_replay_is_refused_on_one_node_and_on_all() {
     assert_stops_and_returns(Kind::ReplayOfOne, "refused replays");
     assert_stops_and_returns(Kind::ReplayOfAll, "refused replays");
+}
+
+#[test]
+fn changed_replay_of_a_single_voter_is_refused() {
+    let mut all = (0..50).map(|seed| run_on(1, seed, Kind::ReplayOfAll, |_, _| ()).unwrap());
+    let names = ["changed programs of a single voter", "refused replays"];
+    assert!(all.any(|counts| names.iter().all(|name| counts.contains_key(*name))));
+}
+
+#[test]
+fn careless_clients_get_right_results() {
+    let names = ["refusals of clients with other types", "repetitions in another order"];
+    assert_counted(Kind::ReplayOfOne, &names);
 }
 
 #[test]
