@@ -56,7 +56,7 @@ const SOME: &[u8] = b"\xdaSOME";
 /// [`checked_snapshot_of`](crate::checked_snapshot_of) keeps that order.
 ///
 /// Wrapping a type changes its bytes, so read the [guide](crate::guide::types) before you wrap a type in a
-/// deployed service. The wrapper stores names, so a renamed field loses its stored values unless it keeps its
+/// deployed service. The wrapper stores names, so a renamed field must keep its
 /// old name with `#[serde(rename = "OLD")]`. An `alias` is not enough, because old nodes would skip the new name.
 /// A new field needs `default` and [`Since`](crate::Since), and a name that no flattened map beside it has had
 /// as a key. serde's own rules still hold: an untagged enum is read as the first variant that fits, and a field

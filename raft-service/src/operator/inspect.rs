@@ -46,8 +46,7 @@ change the exit code. See docs/upgrade-checks.md.
 
 A trial also prints the line \"state\", for a host one for each group. It has the last entry, a checksum of the state, and the \
 numbers of entries and commands that were applied after the snapshot. Before an upgrade, run the old and the new program on one \
-backup, and compare these lines. Without commands, they say nothing about `apply`. A state in a database gets no checksum. See \
-docs/backups.md.
+backup, and compare these lines with the script in docs/backups.md. A state in a database gets no checksum.
 
 --entries prints the index, the term, the kind, the content and the date of each entry. The service's own program adds \
 the command as JSON, or the reason why it cannot read the command. To undo a command, see docs/backups.md.
