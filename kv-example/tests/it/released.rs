@@ -100,7 +100,11 @@ fn upgrade_and_return_serve_both_clients() {
     upgrade.cluster.lose(2);
     std::fs::create_dir(upgrade.cluster.data(2)).unwrap();
     upgrade.cluster.restart(2);
+    upgrade.wait_for_library(3);
     upgrade.replace(&[1, 2, 3], &old, &[]);
+    upgrade.replace(&[1, 2, 3], PROGRAM, &[]);
+    upgrade.wait_for_library(4);
+    // The replay crosses the change of the version, and must still agree with the baselines.
     upgrade.replace(&[1, 2, 3], PROGRAM, &[]);
     upgrade.end();
 }

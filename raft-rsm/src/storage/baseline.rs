@@ -71,8 +71,7 @@ pub(crate) struct Accepted {
 pub(crate) struct Recorded {
     pub(crate) id: EntryId,
     pub(crate) checksum: u32,
-    /// Whether all voters had the same checksum, and this node was not the only one. In a file that release 0.1.5 has
-    /// stored, a majority was enough.
+    /// Whether all voters had the same checksum. In a file that release 0.1.5 has stored, a majority was enough.
     pub(crate) is_confirmed: bool,
 }
 
