@@ -108,6 +108,13 @@ pub trait Database<Query, Answer> {
         None
     }
 
+    /// Returns a checksum of the migration to each [version](crate::StateMachine::version), beginning with the
+    /// schema of version 1. A new node takes no part in its cluster while a member has run a migration with
+    /// another checksum. The node may call this method before [`Database::open`]. By default, nothing is compared.
+    fn migration_checksums(&self) -> Vec<u32> {
+        Vec::new()
+    }
+
     /// Returns whether the `Reader` may also answer subscriptions. This has two conditions. Each query must
     /// use its [`crate::ReadScope`] to record which database commit it reads, and
     /// [`crate::StateMachine::is_ready`] must always be true.

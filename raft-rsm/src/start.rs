@@ -13,6 +13,7 @@
 //! | `restart.rs` | the steps of every restart: checks the data and the database, and begins a repair |
 //! | `source.rs` | finds a voter that can replace damaged data |
 //! | `copy.rs` | refuses to start from a copy of a running node's directory |
+//! | `unused.rs` | refuses the directory of another service, unless that service has never used it |
 //! | `backup.rs` | checks that a node could start on the database in a backup |
 //! | `imported.rs` | writes a backup of a state that comes from outside the library |
 
@@ -29,3 +30,4 @@ mod restart;
 pub(crate) mod serve;
 pub(crate) mod sockets;
 pub(crate) mod source;
+mod unused;

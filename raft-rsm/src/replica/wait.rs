@@ -37,6 +37,8 @@ pub(crate) enum WaitKind {
     /// The node has started from an old copy of its data and has acted as the leader, so only an operator can
     /// end the wait.
     Forked,
+    /// The node has no entries yet, and a peer has another service or other migrations.
+    Program,
 }
 
 impl Wait {
@@ -49,7 +51,7 @@ impl WaitKind {
     /// Whether the driver reports this wait. Only the driver may then replace it.
     pub(crate) fn is_of_driver(self) -> bool {
         match self {
-            WaitKind::Verification | WaitKind::Forked => true,
+            WaitKind::Verification | WaitKind::Forked | WaitKind::Program => true,
             WaitKind::Cluster | WaitKind::Room => false,
         }
     }
@@ -66,6 +68,7 @@ impl AtomicWaitKind {
             2 => Some(WaitKind::Room),
             3 => Some(WaitKind::Verification),
             4 => Some(WaitKind::Forked),
+            5 => Some(WaitKind::Program),
             _ => None,
         }
     }
@@ -78,6 +81,7 @@ impl AtomicWaitKind {
             Some(WaitKind::Room) => 2,
             Some(WaitKind::Verification) => 3,
             Some(WaitKind::Forked) => 4,
+            Some(WaitKind::Program) => 5,
         };
         self.0.store(number, Ordering::Relaxed);
     }

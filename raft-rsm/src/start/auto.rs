@@ -32,6 +32,7 @@ use raft_core::{Configuration, Incarnation, NodeId};
 use self::decision::{Decision, Own};
 use self::empty::{Empty, EmptyNode};
 use self::round::Asker;
+use crate::program::Program;
 use crate::storage::{EmptyDir, Env, FileStorage, FileStorageOptions};
 use crate::transport::TransportFactory;
 use crate::{Cluster, ClusterId, Identity, Runtime, ServeError};
@@ -45,6 +46,7 @@ pub(super) struct Automatic {
     pub(super) cluster: Cluster,
     /// This node's address for other nodes, if the node's own settings give one.
     pub(super) address: Option<String>,
+    pub(super) program: Program,
     /// The timeout for each request to another node.
     pub(super) patience: Duration,
     pub(super) ports: Arc<dyn TransportFactory>,

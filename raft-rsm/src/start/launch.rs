@@ -19,13 +19,11 @@ use crate::replica::machine::Machine;
 use crate::replica::raft::database::StartingMachine;
 use crate::replica::raft::{AnyRaft, Starting};
 use crate::replica::wait::{Wait, WaitKind};
-use crate::runtime::Job;
 use crate::storage::data_dir::is_unused_on;
 use crate::storage::fs::FileSystem;
 use crate::storage::own::{OWNER, OwnStorage};
 use crate::storage::{
     Env, FileStorage, FileStorageOptions, IDENTITY, ReplicaFiles, StorageError, StorageFactory,
-    service_name,
 };
 use crate::transport::TransportFactory;
 use crate::{Begin, Identity, Options, Raft, ServeError, StartError, Storage, with_causes};
@@ -74,10 +72,10 @@ impl From<OwnStorage> for Opened {
 impl Start {
     /// Returns as soon as the replica is running. Returns earlier if the start has to wait for other nodes or
     /// for disk space.
-    pub(super) async fn run(self, machine: Box<dyn Machine>) -> Result<AnyRaft, ServeError> {
+    pub(super) async fn run(mut self, machine: Box<dyn Machine>) -> Result<AnyRaft, ServeError> {
         let runtime = Arc::clone(&self.connections.runtime);
         let mut starting = Starting::new(self.options.clone(), &*machine, &runtime)?;
-        self.check_service(machine.service()).await?;
+        self.claim_directory(machine.service()).await?;
         let machine = if self.options.witness { Box::new(()) } else { machine };
         if self.begin.is_none() {
             let has_state = machine.saved_bookmark().is_some_and(|saved| !saved.is_empty());
@@ -104,16 +102,6 @@ impl Start {
             }
         }
         Ok(replica)
-    }
-
-    /// Refuses the directory of another service. [`Starting::launch`] does that too, but only after the storage was
-    /// opened. By then, the node may have given misleading advice, or begun to repair a database that it cannot read.
-    async fn check_service(&self, own: Option<&'static str>) -> Result<(), StorageError> {
-        let dir = self.storage.dir.clone();
-        let fs = Arc::clone(&self.fs);
-        let check = move || service_name::check(&*fs, &dir, own).map(drop);
-        let checked = Job::Baseline.run(&*self.connections.runtime, check).await;
-        checked.map_err(|why| StorageError::unfinished(&self.storage.dir, why))?
     }
 
     /// Runs some checks before an automatic start waits for its cluster, so that their errors are reported at
@@ -154,13 +142,14 @@ impl Start {
     async fn launch(
         self,
         starting: &mut Starting,
-        machine: Box<dyn Machine>,
+        mut machine: Box<dyn Machine>,
     ) -> Result<(), ServeError> {
         let Prepared { sockets, runtime, .. } = &self.connections;
         let raft = starting.replica.raft.clone();
         let automatic = Automatic {
             cluster: sockets.cluster.clone(),
             address: sockets.own_address(),
+            program: machine.program(),
             patience: self.options.core.election_timeout.saturating_mul(2).max(PATIENCE_MIN),
             ports: Arc::new(self.connections.clone()),
             runtime: Arc::clone(runtime),

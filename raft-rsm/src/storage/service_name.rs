@@ -1,7 +1,8 @@
 //! The file that names the service whose data a directory or a backup holds.
 //!
-//! Invariant: a program stores its name only in a new directory, or after it has applied the whole log. Otherwise
-//! one mistaken start on data without a name would lock the right program out.
+//! Invariant: one mistaken start never locks the right program out. So a program stores its name only in a new
+//! directory, or after it has applied the whole log. And while a directory has no entries, it passes to any
+//! service that starts there ([`release`]).
 //!
 //! A node can run without the file, because old data lacks it. A damaged file counts as missing.
 //!
@@ -14,7 +15,10 @@ use std::io;
 use std::path::Path;
 
 use super::StorageError;
+use super::baseline::BASELINE;
+use super::data_dir::STATE;
 use super::fs::{FileSystem, create_anew, read_file};
+use super::state_folder::{USED, remove_from};
 use crate::Quoted;
 
 /// The file is not hidden, so that `rm -r DIR/*` removes it, and a backup can list it.
@@ -53,6 +57,19 @@ pub(super) fn write(fs: &dyn FileSystem, dir: &Path, name: &str) -> io::Result<(
     drop(file);
     fs.rename(&temporary, &dir.join(SERVICE))?;
     fs.sync_dir(dir)
+}
+
+/// Removes all that a program has left in the locked directory `dir`, which must never have had an entry. The
+/// call blocks.
+pub(crate) fn release(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
+    // The name goes last, so that the next start completes an interrupted call.
+    for name in [STATE, USED, BASELINE, SERVICE] {
+        if names.iter().any(|it| it == name) {
+            remove_from(fs, dir, &[dir.join(name)])?;
+        }
+    }
+    Ok(())
 }
 
 /// Fails if the data directory `dir` belongs to another service than `own`. Otherwise returns the stored name. The

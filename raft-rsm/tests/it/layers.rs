@@ -9,7 +9,7 @@ use std::path::Path;
 /// the modules of the lowest layer may use other modules of their own layer.
 const LAYERS: [&str; 8] = [
     "access addresses consistency database deduplication error identity maps membership options panics \
-     quoted runtime state_machine status subscription sync trouble versions witness",
+     program quoted runtime state_machine status subscription sync trouble versions witness",
     "user_types",
     "codec",
     "storage transport",

@@ -433,6 +433,12 @@ impl Adding<'_> {
             None => Member::new(id, address),
         };
         client.connector().learn(&[(id, via.to_owned())]);
+        if member.incarnation.is_some()
+            && let Ok(Ok(status)) = tokio::time::timeout(IDENTIFY_TIMEOUT, client.status(id)).await
+            && let Some(reason) = status.waits_for.filter(|it| Symptom::OtherProgram.is_in(it))
+        {
+            return Err(Failure::refused(format!("node {id} waits for {reason}")));
+        }
         let change = match learner {
             true => MembershipChange::AddLearner(member),
             false => MembershipChange::AddVoter(member),
@@ -513,6 +519,9 @@ async fn identify_node(
     let time_limit = || left(ends_at).min(IDENTIFY_TIMEOUT);
     let identity = match connector.identify(address, time_limit()).await {
         Ok(identity) => identity,
+        Err(error) if Symptom::OtherProgram.is_in(&error.reason) => {
+            return Err(Failure::refused(error.reason));
+        }
         // A node without data refuses the handshake. Only the text of the refusal distinguishes
         // this case from other errors.
         Err(error) if Symptom::NoDataAt(id).is_in(&error.reason) => {

@@ -8,12 +8,14 @@ use std::sync::Arc;
 
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
-use raft_core::{Configuration, Incarnation, LogIndex, Node, NodeId, Restored};
+use raft_core::{Configuration, Incarnation, Node, NodeId, Restored};
 
 use super::database::{Loaded, StartingMachine};
+use super::rebuild::check_rebuild;
 use super::{AnyRaft, Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
+use crate::program::{Program, has_entries};
 use crate::replica::backups::Backups;
 use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, was_member};
 use crate::replica::handle::{Handle, StopGuard};
@@ -154,7 +156,7 @@ impl Starting {
     /// Reads the storage, and starts the transport and the driver.
     pub(crate) async fn launch(
         &mut self,
-        machine: StartingMachine,
+        mut machine: StartingMachine,
         parts: Parts,
     ) -> Result<(), StartError> {
         let Parts { storage, files, transport, connector, runtime } = parts;
@@ -170,11 +172,14 @@ impl Starting {
             options.accept_change = None;
             options.divergence_check_entries = 0;
         }
+        let is_new = !has_entries(restored.terms.last().index) && restored.snapshot.is_none();
+        let is_unused = is_new && lost.is_none();
         let (check, service) = match &baseline {
             Some(file) => {
                 let program = (machine.machine.service(), machine.machine.command_shapes());
                 let (check, service) =
-                    check_program(file, program, &mut restored, &options, &*runtime).await?;
+                    check_program(file, program, is_unused, &mut restored, &options, &*runtime)
+                        .await?;
                 (Some(check), service)
             }
             None if options.accept_change.is_some() => {
@@ -183,10 +188,26 @@ impl Starting {
             None => (None, None),
         };
         let own_version = machine.machine.version().min(options.version_max);
+        let mut program = machine.machine.program();
+        // A host compares the names when it creates a replica.
+        program.service.take_if(|_| self.hosting.is_some());
         let log = (&mut restored, lost);
         let Loaded { machine, database, location } =
             Loaded::open(machine, own_version, &storage, &files, &*runtime, log).await?;
         let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
+        let has_no_state = database.as_ref().is_some_and(|it| it.bookmark.is_none());
+        if let Some(connector) = &connector
+            && has_no_state
+            && !is_new
+            && snapshot.is_none()
+        {
+            check_rebuild(&program, options.core.id, &restored, &**connector).await?;
+        }
+        // A node under repair has had entries, so its own data has confirmed its name.
+        let compared = match is_unused {
+            true => Some(program.clone()),
+            false => is_new.then(|| Program { service: None, ..program.clone() }),
+        };
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
@@ -219,6 +240,7 @@ impl Starting {
             validator,
             backups,
             dials: Default::default(),
+            program: (!program.is_empty()).then(|| Arc::new(program)),
             has_refused_forward: false.into(),
         };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
@@ -235,6 +257,7 @@ impl Starting {
             was_member,
             known_voter: self.known_voter,
             check,
+            program: compared.filter(|it| !it.is_empty()).map(Arc::new),
         };
         let mut io = Io::new(parts, stop, &options, shared_limits);
         io.baseline = baseline;
@@ -256,16 +279,15 @@ impl Starting {
 async fn check_program(
     file: &Arc<BaselineFile>,
     (name, commands): (Option<&'static str>, CommandShapes),
+    is_unused: bool,
     log: &mut Restored,
     options: &Options,
     runtime: &dyn Runtime,
 ) -> Result<(Box<ProgramCheck>, Option<String>), StorageError> {
     let own = log.incarnation;
-    // A founder writes its configuration as entry 1.
-    let is_new = log.terms.last().index <= LogIndex(1) && log.snapshot.is_none();
     let reader = Arc::clone(file);
     let own_commands = commands.clone();
-    let read = move || reader.claim(name, own_commands, is_new).map(|it| (it, reader.read(own)));
+    let read = move || reader.claim(name, own_commands, is_unused).map(|it| (it, reader.read(own)));
     let read = Job::Baseline.run(runtime, read).await;
     let (service, found) = read.map_err(|why| StorageError::unfinished(&file.dir, why))??;
     let acceptance = Acceptance::new(options.accept_change, runtime.wall_time());

@@ -5,6 +5,7 @@ use raft_core::{Configuration, Member, NodeId, Role};
 use super::round::{Answer, Round};
 use crate::codec::refusal::Symptom;
 use crate::identity::hash;
+use crate::program::{Likeness, Program, has_entries};
 use crate::{Cluster, ClusterId, Incarnation, Status, witness};
 
 /// The deciding node's own identity and settings.
@@ -14,6 +15,7 @@ pub(super) struct Own<'a> {
     /// See [`super::Automatic::address`].
     pub(super) address: Option<&'a str>,
     pub(super) list: &'a Cluster,
+    pub(super) program: &'a Program,
     /// The only cluster that the node may join. If this is set, the node founds no cluster.
     pub(super) pinned: Option<ClusterId>,
 }
@@ -40,6 +42,9 @@ pub(super) fn founding_id(first: &Configuration) -> ClusterId {
 
 impl Own<'_> {
     pub(super) fn decide(&self, round: &Round) -> Decision {
+        if let Some(text) = self.other_program(round) {
+            return Decision::Wait(text);
+        }
         for (cluster, status) in self.running(round) {
             let member = status.configuration.member(self.id);
             if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
@@ -61,6 +66,27 @@ impl Own<'_> {
             };
         }
         self.first_configuration(round).map_or_else(Decision::Wait, Decision::Found)
+    }
+
+    /// Returns the reason to wait, if the programs of the nodes do not fit together.
+    fn other_program(&self, round: &Round) -> Option<String> {
+        if self.running(round).next().is_some() {
+            // A member without entries may be the wrong one itself. The started node deals with that case.
+            let members = self.running(round).filter(|(_, it)| has_entries(it.last.index));
+            let likeness =
+                |it: &Status| self.program.compare(self.id, it.id, it.program.as_deref());
+            return Likeness::objection(Vec::from_iter(members.map(|(_, it)| likeness(it))).iter());
+        }
+        let others = round.iter().filter_map(|(id, (_, answer))| match answer {
+            Answer::Empty(empty) if *id != self.id => Some((*id, empty.program.as_deref()?)),
+            Answer::Empty(_) | Answer::Silent(_) | Answer::Running(..) => None,
+        });
+        // The founder may be a witness, which has no program to compare. So all pairs count.
+        let all = Vec::from_iter([(self.id, self.program)].into_iter().chain(others));
+        all.iter().enumerate().find_map(|(at, (one, program))| {
+            let mut later = all[at + 1..].iter();
+            later.find_map(|(other, theirs)| program.compare(*one, *other, Some(theirs)).wait())
+        })
     }
 
     /// Finds a leader whose configuration contains this node's id at this node's address. Returns the leader's

@@ -8,10 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use super::decision::Own;
 use crate::codec::protocol::{self, Failure, Kind};
+use crate::program::Program;
 use crate::sync::lock;
 use crate::transport::{Inbox, Packet, Reply, Service};
-use crate::versions::FIRST;
+use crate::versions::{FIRST, Since};
 use crate::{ClusterId, Incarnation, Principal};
+
+/// The latest form of [`Empty`].
+pub(super) const FORM: u32 = 2;
 
 /// The body of a [`Kind::IsEmpty`] request.
 #[derive(Serialize, Deserialize)]
@@ -21,7 +25,7 @@ pub(super) struct Question {
 }
 
 /// An empty node's answer to a [`Question`].
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Empty {
     /// The incarnation that the answering node's data directory will have.
     pub(super) incarnation: Incarnation,
@@ -29,11 +33,18 @@ pub(super) struct Empty {
     pub(super) list: ClusterId,
     /// The only cluster that the answering node is allowed to join, if it is pinned to one.
     pub(super) pinned: Option<ClusterId>,
+    #[serde(with = "Since::<FORM>")]
+    pub(super) program: Option<Box<Program>>,
 }
 
 impl Empty {
     pub(super) fn of(own: &Own<'_>) -> Empty {
-        Empty { incarnation: own.incarnation, list: own.list.default_id(), pinned: own.pinned }
+        Empty {
+            incarnation: own.incarnation,
+            list: own.list.default_id(),
+            pinned: own.pinned,
+            program: own.program.reported_at(FIRST),
+        }
     }
 }
 
@@ -85,14 +96,15 @@ impl EmptyNode {
         if question.founds {
             state.foundings += 1;
         }
-        state.answer
+        state.answer.clone()
     }
 }
 
 impl Service for EmptyNode {
     fn call(&self, request: Bytes, reply: Reply) {
         let answer = self.answer(&request);
-        reply.send(protocol::encode_response(answer.as_ref().ok_or(Failure::Stopped)));
+        let form = protocol::versions_of(&request).map_or(FIRST, |it| it.client.min(FORM));
+        reply.send(protocol::encode_response_in(form, answer.as_ref().ok_or(Failure::Stopped)));
     }
 
     fn call_as(&self, _: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
@@ -115,10 +127,19 @@ impl Inbox for EmptyNode {
 mod tests {
     use super::*;
 
-    const EMPTY: Empty = Empty { incarnation: Incarnation(7), list: ClusterId(8), pinned: None };
+    const EMPTY: Empty =
+        Empty { incarnation: Incarnation(7), list: ClusterId(8), pinned: None, program: None };
 
     fn ask(node: &EmptyNode, founds: bool) -> Option<Empty> {
         node.answer(&protocol::encode_request(Kind::IsEmpty, Some(&Question { founds })).unwrap())
+    }
+
+    #[test]
+    fn first_form_of_the_answer_has_no_program() {
+        let program = Program { service: Some("apples".to_owned()), migrations: Vec::new() };
+        let empty = Empty { program: program.reported_at(FIRST), ..EMPTY };
+        let first = protocol::encode_response(Ok(&(EMPTY.incarnation, EMPTY.list, EMPTY.pinned)));
+        assert_eq!(protocol::encode_response(Ok(&empty)), first);
     }
 
     #[test]

@@ -15,8 +15,9 @@ use super::decision::Own;
 use super::round::{Asker, request};
 use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
-use crate::replica::wait::Wait;
+use crate::replica::wait::{Wait, WaitKind};
 use crate::transport::request::identify;
+use crate::versions::FIRST;
 use crate::{Identity, MembershipError, Raft, Status};
 
 /// How often a node checks that it is still a member, once its membership is committed.
@@ -47,6 +48,7 @@ impl Automatic {
             incarnation: identity.incarnation,
             address: self.address.as_deref(),
             list: &self.cluster,
+            program: &self.program,
             pinned: Some(identity.cluster),
         }
     }
@@ -68,7 +70,9 @@ impl Automatic {
             if is_committed {
                 raft.set_waits_for(claims.check(raft, identity).await);
             }
-            if !is_placed || status.leader.is_none() {
+            // A node with the wrong program would never catch up, and would block other membership changes.
+            let may_ask = raft.wait_kind() != Some(WaitKind::Program);
+            if may_ask && (!is_placed || status.leader.is_none()) {
                 let text = self.ask_for_place(&own, &status, &mut asker).await;
                 // Set `waits_for` only if the configuration still lacks this incarnation. A member that merely
                 // has no leader during an election does not count as waiting.
@@ -107,7 +111,9 @@ impl Automatic {
         let member = Member { incarnation: Some(own.incarnation), ..place.clone() };
         let connector = &*asker.running;
         let wait = self.patience;
-        match request::<Configuration>(connector, leader.id, Kind::Rejoin, &member, wait).await {
+        match request::<Configuration>(connector, leader.id, (Kind::Rejoin, FIRST), &member, wait)
+            .await
+        {
             Ok(Err(Failure::Membership(error @ MembershipError::Invalid { .. }))) => {
                 format!("the leader, which refuses to admit this node: {error}")
             }
@@ -157,7 +163,8 @@ mod tests {
         let list = "2=h:2".parse().unwrap();
         let id = NodeId(2);
         let incarnation = Incarnation(20);
-        check(&Own { id, incarnation, address: None, list: &list, pinned: None });
+        let program = &Default::default();
+        check(&Own { id, incarnation, address: None, list: &list, program, pinned: None });
     }
 
     #[test]

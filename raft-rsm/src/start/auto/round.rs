@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Automatic;
-use super::empty::{Empty, Question};
+use super::empty::{Empty, FORM, Question};
 use crate::client::ask_once;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::codec::refusal::Symptom;
@@ -77,7 +77,8 @@ impl Asker {
             Ok(other) => return Answer::Silent(format!("node {} answers there", other.node)),
             Err(error) => {
                 let question = Question { founds };
-                let asked = request(&*self.empty, id, Kind::IsEmpty, &question, self.patience);
+                let asked =
+                    request(&*self.empty, id, (Kind::IsEmpty, FORM), &question, self.patience);
                 return match asked.await {
                     Ok(Ok(empty)) => Answer::Empty(empty),
                     // The node has said that it has no data, so the failed call is the obstacle.
@@ -130,15 +131,16 @@ impl Asker {
     }
 }
 
-/// Sends one request to a node. The outer error says why no readable answer has arrived.
+/// Sends one request to a node, which may answer in any form up to `form`. The outer error says why no readable answer has arrived.
 pub(super) async fn request<T: DeserializeOwned>(
     connector: &dyn Connector,
     node: NodeId,
-    kind: Kind,
+    (kind, form): (Kind, u32),
     body: &(impl Serialize + Sync),
     patience: Duration,
 ) -> Result<Result<T, Failure>, String> {
-    let request = protocol::encode_request(kind, Some(body)).map_err(|error| error.to_string())?;
+    let request =
+        protocol::encode_request_for(form, kind, Some(body)).map_err(|error| error.to_string())?;
     let response = connector.call(node, request, patience).await;
     read_response(node, &response.map_err(|error| error.to_string())?)
 }

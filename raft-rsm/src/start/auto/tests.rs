@@ -41,7 +41,12 @@ impl Connector for Scripted {
             Other::Empty(incarnation) => {
                 let incarnation = Incarnation(incarnation);
                 let list = list().default_id();
-                protocol::encode_response(Ok(&Empty { incarnation, list, pinned: None }))
+                protocol::encode_response(Ok(&Empty {
+                    incarnation,
+                    list,
+                    pinned: None,
+                    program: None,
+                }))
             }
             Other::Running(first) => {
                 let status = new_status(to, Configuration::default());
@@ -98,13 +103,22 @@ fn chooses(
     let incarnation = Incarnation(10 * id);
     let other = NodeId(3 - id);
     let id = NodeId(id);
-    let own = Own { id, incarnation, address: cluster.address(id), list: &cluster, pinned: None };
+    let program = &Default::default();
+    let own = Own {
+        id,
+        incarnation,
+        address: cluster.address(id),
+        list: &cluster,
+        program,
+        pinned: None,
+    };
     let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
     let node = Arc::clone(&empty);
     let script = Arc::new(move |round| script(round, &node));
     let automatic = Automatic {
         cluster: list(),
         address: None,
+        program: Default::default(),
         patience: Duration::MAX,
         ports: Arc::new(Scripted { other, rounds: Arc::default(), script }),
         runtime: Arc::new(ThreadRuntime::new()),

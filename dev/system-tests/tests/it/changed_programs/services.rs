@@ -1,4 +1,4 @@
-//! A program starts on the data of another service.
+//! A program starts on the data of another service, or beside its nodes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -74,6 +74,76 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         all.insert(path.clone(), fs::read(path).unwrap_or_default());
     }
     all
+}
+
+fn await_both_names(site: &Site<impl StateMachine>, id: u64) {
+    let has_both = |text: &String| text.contains("\"apples\"") && text.contains("\"pears\"");
+    wait_until("both names", || site.nodes[&id].status().waits_for.iter().any(has_both));
+}
+
+#[test]
+fn two_services_found_no_cluster_automatically() {
+    let mut site = Site::stopped(Kind::Files, 3, |_| Apples::default());
+    let mut wrong = site.for_program(|_| Pears::default());
+    site.start(1);
+    wrong.start(2);
+    site.start(3);
+    [1, 3].into_iter().for_each(|id| await_both_names(&site, id));
+    await_both_names(&wrong, 2);
+    wrong.stop(2);
+    site.start(2);
+    site.propose_at(2, &());
+}
+
+#[test]
+fn wrong_founder_stays_out_and_leaves_its_directory() {
+    for kind in [Kind::Files, Kind::OwnStorage] {
+        let mut site = Site::stopped(kind, 3, |_| Apples::default());
+        let mut wrong = site.for_program(|_| Pears::default());
+        wrong.begin(2, Begin::Anew);
+        [1, 3].into_iter().for_each(|id| site.begin(id, Begin::Anew));
+        site.propose_at(1, &());
+        await_both_names(&wrong, 2);
+        wrong.stop(2);
+        site.begin(2, Begin::Anew);
+        site.wait_for_voters(&[1, 2, 3]);
+        site.propose_at(2, &());
+    }
+}
+
+#[test]
+fn wrong_program_does_not_replace_a_lost_disk() {
+    for begin in [None, Some(Begin::Join)] {
+        let mut site = Site::<Apples>::new(Kind::Files, 3);
+        site.propose_at(1, &());
+        site.wipe(3);
+        let mut wrong = site.for_program(|_| Pears::default());
+        match begin {
+            Some(begin) => wrong.begin(3, begin),
+            None => wrong.start(3),
+        }
+        await_both_names(&wrong, 3);
+        wrong.stop(3);
+        site.start(3);
+        site.wait_for_voters(&[1, 2, 3]);
+    }
+}
+
+#[test]
+fn lost_disk_is_replaced_during_a_rename() {
+    let mut site = Site::<Apples>::new(Kind::Files, 3);
+    site.propose_at(2, &());
+    site.stop(2);
+    fs::remove_file(site.path("2/service")).unwrap();
+    let mut renamed = site.for_program(|_| Pears::default());
+    renamed.start(2);
+    site.wipe(3);
+    renamed.start(3);
+    wait_until("its place", || {
+        let status = renamed.nodes[&3].status();
+        status.waits_for.is_none()
+            && status.configuration.is_voter_as(status.id, status.incarnation)
+    });
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Asks other nodes for their status, to detect three problems: another cluster has the same id as this one,
-//! this node runs on an old copy of its data, or a peer runs a release that is too old.
+//! Asks other nodes for their status, to detect four problems: another cluster has the same id as this one,
+//! this node runs on an old copy of its data, a peer runs a release that is too old, or a peer has another program.
 //!
 //! | file | content |
 //! |---|---|
@@ -7,12 +7,14 @@
 //! | `history.rs` | distinguishes the nodes of this cluster from those of another one with the same id |
 //! | `sole_voter.rs` | notices that a sole voter has led on an old copy |
 //! | `old_peers.rs` | refuses the peers that are too old |
+//! | `newcomer.rs` | keeps a node without entries away from another service, and from other migrations |
 //! | `call_schedule.rs` | when a node is asked again |
 
 mod call_schedule;
 #[cfg(test)]
 mod fixtures;
 mod history;
+mod newcomer;
 mod old_peers;
 mod sole_voter;
 mod start_check;
@@ -23,12 +25,14 @@ use raft_core::{EntryId, Envelope, LogIndex, Message, NodeId, Restored};
 
 use self::call_schedule::CallSchedule;
 use self::history::{Admission, History, Relation};
+use self::newcomer::Newcomer;
 use self::old_peers::OldPeers;
 pub(super) use self::sole_voter::votes_alone;
 use self::sole_voter::{DIALED_WITHIN, SoleVoter};
 use self::start_check::StartCheck;
 use crate::codec::refusal::TOO_OLD;
 use crate::maps::map_of;
+use crate::program::has_entries;
 use crate::replica::driver::Stored;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::wait::{Wait, WaitKind};
@@ -47,6 +51,8 @@ pub(super) struct IdentityCheck {
     has_forked: bool,
     check: StartCheck,
     old_peers: Option<Box<OldPeers>>,
+    /// `None` once the node has entries, or if its program has nothing to compare.
+    newcomer: Option<Box<Newcomer>>,
     /// The latest heartbeat that has arrived while `check` was waiting, with the time of its arrival. The node
     /// handles it after the wait, and so finds its leader without waiting for the next one.
     held: Option<Box<(Packet, Duration)>>,
@@ -91,6 +97,7 @@ impl IdentityCheck {
             has_forked: false,
             check,
             old_peers: None,
+            newcomer: stored.program.clone().map(|it| Box::new(Newcomer::new(own.0, it))),
             held: None,
             calls,
             waits_for: None,
@@ -102,9 +109,13 @@ impl IdentityCheck {
     /// Handles the result of a status call to `peer`, and updates the core. `None` means the call failed.
     pub(super) fn take_status(&mut self, peer: NodeId, status: Option<Status>, state: &mut State) {
         self.calls.ended(peer, state.now);
-        let Some(status) = status.filter(|status| status.id == peer) else {
-            return self.check.failed(peer);
-        };
+        let status = status.filter(|status| status.id == peer);
+        match (&mut self.newcomer, &status) {
+            (Some(newcomer), Some(status)) => newcomer.answered(status),
+            (Some(newcomer), None) => newcomer.failed(peer),
+            (None, _) => {}
+        }
+        let Some(status) = status else { return self.check.failed(peer) };
         if let Some(old_peers) = &mut self.old_peers {
             old_peers.accept(peer);
         }
@@ -165,6 +176,10 @@ impl IdentityCheck {
             {
                 self.held = Some(Box::new((packet.clone(), state.now)));
             }
+            return false;
+        }
+        self.newcomer.take_if(|_| has_entries(state.node.last().index));
+        if self.newcomer.as_mut().is_some_and(|it| !it.admits(packet, &mut self.calls)) {
             return false;
         }
         // If the leader does not know a new member's incarnation yet, it takes the incarnation from that
@@ -237,6 +252,8 @@ impl IdentityCheck {
     /// reflects the latest statuses when the core gets a vote request.
     pub(super) fn limit_votes(&mut self, state: &mut State) {
         let node = &mut state.node;
+        let was_newcomer = self.newcomer.is_some();
+        self.newcomer.take_if(|_| has_entries(node.last().index));
         if self.check.advance(node.last(), node.leader().is_some(), state.now) {
             let (last, index) = self.check.vote_limit();
             node.set_vote_limit(last, index);
@@ -244,7 +261,9 @@ impl IdentityCheck {
                 node.trust_vote_limit();
             }
             self.report_wait(state);
-        } else if self.old_peers.is_some() || (self.waits_for.is_some() && node.leader().is_some())
+        } else if self.old_peers.is_some()
+            || was_newcomer
+            || (self.waits_for.is_some() && node.leader().is_some())
         {
             self.report_wait(state);
         }
@@ -265,7 +284,8 @@ impl IdentityCheck {
     fn ask(&mut self, state: &mut State) {
         let may_repeat = !state.settings.is_throttled || self.check.is_waiting();
         let unanswered = if may_repeat { self.check.unanswered() } else { &[] };
-        let due = self.calls.begin(unanswered, state.now);
+        let watched = self.newcomer.as_ref().map(|it| it.watched()).unwrap_or_default();
+        let due = self.calls.begin(&[unanswered, &watched].concat(), state.now);
         if due.is_empty() {
             return;
         }
@@ -293,6 +313,8 @@ impl IdentityCheck {
                         was the only voter; its writes since its start are not in the cluster; empty its \
                         directory, and start it with a list of all members";
             Some(Wait { kind: WaitKind::Forked, text: text.to_owned() })
+        } else if let Some(text) = self.newcomer.as_ref().and_then(|it| it.wait()) {
+            Some(Wait { kind: WaitKind::Program, text })
         } else if let Some(peer) = old_peer.filter(|_| state.node.leader().is_none()) {
             let text = format!("an operator: node {peer} {TOO_OLD}");
             Some(Wait { kind: WaitKind::Verification, text })

@@ -6,10 +6,19 @@ use crate::testing::status::new_status;
 
 static LIST: LazyLock<Cluster> = LazyLock::new(|| "1=h:1,2=h:2,3=h:3".parse().unwrap());
 
+static NAMELESS: Program = Program { service: None, migrations: Vec::new() };
+
 /// Node `id` has the incarnation `10 * id`.
 fn own(id: u64) -> Own<'static> {
     let (id, incarnation) = (NodeId(id), Incarnation(10 * id));
-    Own { id, incarnation, address: LIST.address(id), list: &LIST, pinned: None }
+    Own {
+        id,
+        incarnation,
+        address: LIST.address(id),
+        list: &LIST,
+        program: &NAMELESS,
+        pinned: None,
+    }
 }
 
 fn members(incarnations: &[u64]) -> Configuration {
@@ -51,6 +60,18 @@ fn only_the_lowest_listed_node_founds() {
     assert_eq!(decides(&own(1), all()), Decision::Found(members(&[10, 20, 30])));
     assert_waits(decides(&own(2), all()), "node 1 to found");
     assert_waits(decides(&own(4), all()), "node 4 is not listed");
+}
+
+#[test]
+fn witness_founds_no_cluster_of_two_services() {
+    let named = |id, name: &str| {
+        let program = &Program { service: Some(name.to_owned()), migrations: Vec::new() };
+        Answer::Empty(Empty::of(&Own { program, ..own(id) }))
+    };
+    let decide = |third| decides(&own(1), [empty(1), named(2, "apples"), third]);
+    assert_waits(decide(named(3, "pears")), r#"service "apples", but node 3 runs "pears""#);
+    assert!(matches!(decide(named(3, "apples")), Decision::Found(_)));
+    assert!(matches!(decide(empty(3)), Decision::Found(_)));
 }
 
 #[test]

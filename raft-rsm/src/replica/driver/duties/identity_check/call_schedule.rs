@@ -37,6 +37,12 @@ impl CallSchedule {
         self.wanted.insert(node);
     }
 
+    pub(super) fn end_pause(&mut self, node: NodeId) {
+        if self.busy_until.get(node).is_some_and(|until| *until != Duration::MAX) {
+            self.busy_until.remove(node);
+        }
+    }
+
     pub(super) fn ended(&mut self, node: NodeId, now: Duration) {
         self.busy_until.insert(node, now.saturating_add(self.pause));
     }
