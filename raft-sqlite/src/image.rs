@@ -7,6 +7,12 @@
 //! Format 2, shown above, contains the pages of an SQLite file. So a restore runs no SQL, and cannot fail at
 //! a row that the original database has accepted. Until version 2 of the library is in force, members may
 //! know only format 1: see `image/statements.rs`.
+//!
+//! Format 3 puts the checksums of the migrations before an image of format 2: see `edits.rs`.
+//!
+//! ```text
+//! 3:u8 count:u32 checksum:u32*
+//! ```
 
 mod insert;
 pub(crate) mod statements;
@@ -54,9 +60,9 @@ impl Head {
                     false => Err(invalid(&format!("it has {pages} pages of {page_bytes} bytes"))),
                 }
             }
-            [format] => Err(invalid(&format!(
-                "it has format {format}, and this program knows 1 and {PAGES_FORMAT}"
-            ))),
+            [format] => {
+                Err(invalid(&format!("it has format {format}, and this program knows 1 to 3")))
+            }
         }
     }
 }
@@ -145,7 +151,7 @@ pub(crate) fn copy_into_memory(source: &Connection) -> rusqlite::Result<Connecti
     Ok(copy)
 }
 
-fn read_array<const N: usize>(image: &mut dyn Read) -> io::Result<[u8; N]> {
+pub(crate) fn read_array<const N: usize>(image: &mut dyn Read) -> io::Result<[u8; N]> {
     let mut array = [0; N];
     image.read_exact(&mut array).map(|()| array)
 }

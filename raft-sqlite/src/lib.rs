@@ -57,6 +57,7 @@
 // | `keys.rs` | checks deferred foreign keys after each command |
 // | `script.rs` | the statements of a migration |
 // | `migrations.rs` | runs the migrations, and checks them at the start |
+// | `edits.rs` | refuses a migration that was edited after it had run |
 // | `trial.rs` | tries the pending migrations on the real data |
 // | `mistakes.rs` | finds the mistakes in a migration that an empty database hides |
 // | `triggers.rs` | decides whether commands can avoid a refused function in a trigger |
@@ -78,6 +79,7 @@ mod bookmark;
 mod checkpoints;
 mod checksums;
 mod damage;
+mod edits;
 mod error;
 mod folder;
 mod functions;
@@ -139,7 +141,7 @@ pub trait SqlMachine: 'static {
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
     /// The SQL that leads to each [version](raft_rsm::StateMachine::version) of the service. The first
-    /// item creates the schema. Append an item for each new version, and never change a released one.
+    /// item creates the schema. Append an item for each new version. A node refuses a change of an item that has run.
     ///
     /// All nodes run an item at the entry that puts its version in force. Until then, a new program works on
     /// the old schema: see [`Context::version`], and `PRAGMA user_version` in queries. Even a new cluster

@@ -2,8 +2,6 @@
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use rusqlite::Connection;
@@ -11,10 +9,7 @@ use rusqlite::Connection;
 use crate::guard::Clock;
 use crate::tokens::{self, Token, tokens};
 use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, functions, lock, mistakes, private_file, script};
-
-/// This file has one line for each migration: the checksum of its SQL at the time when it ran on this node.
-const RECORD: &str = "migrations";
+use crate::{SqlError, SqlMachine, functions, lock, mistakes, script};
 
 /// The results of a run of the migrations on an empty database.
 #[derive(Clone, Default)]
@@ -57,7 +52,7 @@ pub(crate) fn checksum_of_all<M: SqlMachine>() -> u32 {
 }
 
 /// The same source may be checked out with other line ends, so these do not count.
-fn checksum(sql: &str) -> u32 {
+pub(crate) fn checksum(sql: &str) -> u32 {
     crc32fast::hash(sql.replace("\r\n", "\n").as_bytes())
 }
 
@@ -184,28 +179,4 @@ pub(crate) fn refusals(steps: &[(String, String)], words: &[Token<'_>]) -> Vec<S
     let is_with_zone = has_text(steps, "localtime") || functions::converts_to_utc(words);
     let names = called(steps, words).into_iter();
     names.filter_map(|name| functions::refusal(name, is_with_zone)).collect()
-}
-
-/// Returns the versions up to `version` whose migration has changed since it ran in `folder`. Records the
-/// checksums of the other migrations in `folder`.
-pub(crate) fn find_edited<M: SqlMachine>(folder: &Path, version: u32) -> Vec<u32> {
-    let path = folder.join(RECORD);
-    let before = fs::read_to_string(&path).unwrap_or_default();
-    let mut lines = before.lines();
-    let mut record = String::new();
-    let mut edited = Vec::new();
-    for (to, sql) in (1..).zip(M::MIGRATIONS) {
-        let own = format!("{:08x}", checksum(sql));
-        let ran = lines.next().filter(|_| to <= version).unwrap_or(&own);
-        if ran != own {
-            edited.push(to);
-        }
-        record.extend([ran, "\n"]);
-    }
-    if record != before {
-        // A failed write is ignored. Without the file, the node only misses a warning about an edited
-        // migration.
-        let _ = private_file::write(&path, record);
-    }
-    edited
 }

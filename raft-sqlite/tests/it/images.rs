@@ -104,7 +104,7 @@ fn restore_keeps_every_kind_of_table_and_value() {
         apply(&mut original, STATE).unwrap();
         apply(&mut copy, "CREATE TABLE outdated (x)").unwrap();
         let sent = if has_pages { image(&mut original) } else { stored_image("every-kind") };
-        assert_eq!(sent[0], 1 + u8::from(has_pages));
+        assert_eq!(sent[0], if has_pages { 3 } else { 1 });
         copy.restore(&mut &sent[..]).unwrap();
         copy.save(b"restored").unwrap();
         assert_eq!(all_rows(&copy), all_rows(&original));

@@ -6,6 +6,7 @@ mod cluster;
 mod damage;
 mod dates;
 mod differential;
+mod edits;
 mod feed;
 mod full_disk;
 mod hosts;
