@@ -155,7 +155,6 @@ async fn value(caller: Caller<Store>, Path(key): Path<String>) -> Result<String,
 }
 
 fn main() -> ExitCode {
-    raft_service::refuse_unknown_fields();
     let routes = Routes::new().merge(Router::new().route("/values/{*key}", get(value)));
     Service::new(Node::new(Store::default()).routes(routes)).about("A key/value store").run()
 }

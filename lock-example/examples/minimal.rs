@@ -201,7 +201,6 @@ enum Own {
 }
 
 fn main() -> ExitCode {
-    raft_service::refuse_unknown_fields();
     let run = async |Own::Acquire { lock, ttl_ms, client }| {
         let session = client.connect()?.session();
         let token = acquire(&session, &lock, ttl_ms).await;

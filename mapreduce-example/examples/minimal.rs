@@ -357,7 +357,6 @@ fn service() -> Service {
 }
 
 fn main() -> ExitCode {
-    raft_service::refuse_unknown_fields();
     service().about("MapReduce that counts words").run()
 }
 

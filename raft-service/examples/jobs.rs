@@ -209,7 +209,6 @@ fn service() -> Service {
 }
 
 fn main() -> ExitCode {
-    raft_service::refuse_unknown_fields();
     service().about("A job queue that calls a webhook").run()
 }
 

@@ -11,7 +11,7 @@ use axum::http::HeaderValue;
 use serde::{Deserialize, Serialize};
 
 use crate::http::head::errors_of;
-use crate::json::{JsonError, Parsed, parse, write};
+use crate::json::{JsonError, Parsed, echo, parse, write};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Command {
@@ -36,15 +36,15 @@ enum Untagged {
 /// plain `serde_json`, and must survive a round trip.
 pub fn json(input: &[u8]) {
     let plain = || serde_json::from_slice::<Command>(input);
-    match parse::<Command>(input) {
+    match parse::<Command>(input, echo) {
         Ok(Parsed { value: command, .. }) => {
             assert_eq!(plain().unwrap(), command);
-            let again = parse::<Command>(write(&command).unwrap().as_bytes()).unwrap();
-            assert_eq!((again.value, again.dropped), (command, None));
+            let again = parse::<Command>(write(&command).unwrap().as_bytes(), echo).unwrap();
+            assert_eq!(again.value, command);
         }
         Err(JsonError::Invalid(_)) => assert!(plain().is_err()),
         Err(JsonError::RepeatedKey(_)) => assert!(plain().is_ok()),
-        Err(JsonError::Exceeded(_) | JsonError::UnknownFields(_)) => {}
+        Err(JsonError::Exceeded(_) | JsonError::UnknownField(_)) => {}
         Err(error @ JsonError::Panicked) => panic!("{error}"),
     }
 }

@@ -2,10 +2,11 @@
 //! would be altered by the conversion is refused instead.
 
 mod false_nulls;
+mod probe;
 mod repeated_keys;
+mod unknown_fields;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_rsm::{Budget, Exceeded, Quoted};
 use serde::Serialize;
@@ -16,32 +17,6 @@ use serde::de::DeserializeOwned;
 /// JSON request would get a much higher limit than the same request in postcard.
 const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
-
-/// Makes this process refuse JSON that has a field unknown to the target Rust type, also in nested values. This
-/// holds for all routes, for [`Json`](crate::http::Json), and for the commands `propose`, `query` and `subscribe`.
-///
-/// Call this function if a dropped field would change what a command does. Suppose that a client writes
-/// `verison` for an optional `version`. By default, the node only logs the unknown name, and applies the
-/// command as if it had no `version`. The drawback of this function is that an older node also refuses the
-/// fields that a newer client has added.
-///
-/// # Fields that it misses
-///
-/// For some types, serde first copies the JSON into a buffer, and does not report the fields that it drops
-/// from there. So unknown fields are neither refused nor logged anywhere inside:
-///
-/// - an enum with `#[serde(tag = "...")]` or `#[serde(untagged)]`,
-/// - the content of an enum with `#[serde(tag = "...", content = "...")]`, if it precedes the tag,
-/// - a struct with a `#[serde(flatten)]` field.
-///
-/// Put `#[serde(deny_unknown_fields)]` on such an enum, and on each type inside it. With `tag` alone, also
-/// write a variant without fields as `Clear {}`, because `Clear` accepts any field. serde does not support
-/// that attribute together with `flatten`, so name the fields in the struct itself.
-pub fn refuse_unknown_fields() {
-    REFUSES_UNKNOWN_FIELDS.store(true, Ordering::Relaxed);
-}
-
 /// The reason why a JSON text could not be parsed into the requested type.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JsonError {
@@ -51,8 +26,8 @@ pub(crate) enum JsonError {
     RepeatedKey(serde_json::Error),
     #[error(transparent)]
     Exceeded(Exceeded),
-    #[error("these fields are unknown: {0}")]
-    UnknownFields(String),
+    #[error("the field {} is unknown; correct its name, or leave it out", Quoted(.0))]
+    UnknownField(String),
     #[error("decoding the request has panicked")]
     Panicked,
 }
@@ -60,13 +35,26 @@ pub(crate) enum JsonError {
 #[derive(Debug)]
 pub(crate) struct Parsed<T> {
     pub(crate) value: T,
-    /// The names of the fields that were dropped, if any.
-    pub(crate) dropped: Option<String>,
     /// The value's estimated heap memory in bytes, not counting the contents of its strings.
     pub(crate) bytes: usize,
 }
 
-pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<Parsed<T>, JsonError> {
+/// Writes a parsed value as JSON again. That shows most of its fields to be known, at little cost.
+pub(crate) type Echo<T> = fn(&T) -> Option<Vec<u8>>;
+
+pub(crate) fn echo<T: Serialize>(value: &T) -> Option<Vec<u8>> {
+    serde_json::to_vec(value).ok()
+}
+
+/// The [`Echo`] of a type that may lack `Serialize`.
+pub(crate) fn no_echo<T>(_: &T) -> Option<Vec<u8>> {
+    None
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(
+    text: &[u8],
+    echo: Echo<T>,
+) -> Result<Parsed<T>, JsonError> {
     let budget = Budget::for_request(text.len().min(COUNTED_BYTES_MAX));
     let mut json = serde_json::Deserializer::from_slice(text);
     let read = || {
@@ -82,7 +70,14 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<Parsed<T>, JsonE
         repeated_keys::check(text).map_err(JsonError::RepeatedKey)?;
     }
     let bytes = budget.used_bytes();
-    Ok(Parsed { value, bytes, dropped: dropped(&budget.into_ignored())? })
+    let has_untyped = budget.has_untyped();
+    let skipped = budget.into_ignored();
+    if has_untyped || !skipped.is_empty() {
+        let find = || unknown_fields::find(text, echo(&value), skipped, probe::parses::<T>);
+        let found = catch_unwind(AssertUnwindSafe(find)).map_err(|_| JsonError::Panicked)?;
+        found.map_or(Ok(()), |name| Err(JsonError::UnknownField(name)))?;
+    }
+    Ok(Parsed { value, bytes })
 }
 
 pub(crate) fn write(value: &impl Serialize) -> serde_json::Result<String> {
@@ -93,20 +88,13 @@ pub(crate) fn write(value: &impl Serialize) -> serde_json::Result<String> {
     Ok(text)
 }
 
-fn dropped(unknown: &[String]) -> Result<Option<String>, JsonError> {
-    if unknown.is_empty() {
-        return Ok(None);
-    }
-    let names = Vec::from_iter(unknown.iter().map(|name| Quoted(name).to_string())).join(", ");
-    match REFUSES_UNKNOWN_FIELDS.load(Ordering::Relaxed) {
-        true => Err(JsonError::UnknownFields(names)),
-        false => Ok(Some(names)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<Parsed<T>, JsonError> {
+        super::parse(text, no_echo)
+    }
 
     #[test]
     fn floats_and_long_integers_are_exact() {
@@ -120,64 +108,6 @@ mod tests {
             }
         }
         assert!(parse::<f32>(b"1e39").is_err(), "it is no infinity");
-    }
-
-    #[test]
-    fn unknown_fields_are_named_at_any_depth() {
-        #[derive(Debug, PartialEq, serde::Deserialize)]
-        enum Command {
-            Delete { version: Option<u64> },
-        }
-        let Parsed { value: commands, dropped, .. } =
-            parse::<Vec<Command>>(br#"[{"Delete": {"verison": 7}}]"#).unwrap();
-        assert_eq!(commands, [Command::Delete { version: None }]);
-        assert!(dropped.unwrap().contains("verison"));
-    }
-
-    /// The documentation of `refuse_unknown_fields` names these exceptions.
-    #[test]
-    fn unknown_field_that_serde_buffers_is_missed() {
-        #[derive(serde::Deserialize)]
-        #[serde(tag = "op")]
-        enum Internal {
-            Delete {},
-        }
-        #[derive(serde::Deserialize)]
-        #[serde(tag = "op", content = "with")]
-        enum Adjacent {
-            Delete {},
-        }
-        assert_eq!(parse::<Internal>(br#"{"op": "Delete", "x": 7}"#).unwrap().dropped, None);
-        let is_noticed = |text: &[u8]| parse::<Adjacent>(text).unwrap().dropped.is_some();
-        assert!(!is_noticed(br#"{"with": {"x": 7}, "op": "Delete"}"#));
-        assert!(is_noticed(br#"{"op": "Delete", "with": {"x": 7}}"#));
-        assert!(is_noticed(br#"{"op": "Delete", "with": {}, "x": 7}"#));
-    }
-
-    #[test]
-    fn tagged_enum_with_the_attribute_refuses_unknown_fields() {
-        #[derive(serde::Deserialize)]
-        #[serde(deny_unknown_fields)]
-        struct Inner {}
-        #[derive(serde::Deserialize)]
-        #[serde(tag = "op", deny_unknown_fields)]
-        enum Internal {
-            Delete {},
-            Put(Inner),
-            Unit,
-        }
-        #[derive(serde::Deserialize)]
-        #[serde(tag = "op", content = "with", deny_unknown_fields)]
-        enum Adjacent {
-            Delete {},
-        }
-        for (op, refuses) in [("Delete", true), ("Put", true), ("Unit", false)] {
-            let with = |rest| parse::<Internal>(format!(r#"{{"op": "{op}"{rest}}}"#).as_bytes());
-            assert!(with("").is_ok());
-            assert_eq!(with(r#", "x": 7"#).is_err(), refuses, "{op}");
-        }
-        assert!(parse::<Adjacent>(br#"{"with": {}, "op": "Delete"}"#).is_ok());
-        assert!(parse::<Adjacent>(br#"{"with": {"x": 7}, "op": "Delete"}"#).is_err());
     }
 
     #[test]

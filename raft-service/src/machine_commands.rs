@@ -124,7 +124,10 @@ async fn subscribe<M: StateMachine>(request: Request, count: Option<u64>) -> Res
     Ok(())
 }
 
-fn read<T: DeserializeOwned>(argument: Option<OsString>, name: &str) -> Result<T, Failure> {
+fn read<T: DeserializeOwned + Serialize>(
+    argument: Option<OsString>,
+    name: &str,
+) -> Result<T, Failure> {
     let text = match argument.filter(|argument| argument != "-") {
         Some(argument) => crate::text::read(argument.as_encoded_bytes(), u64::MAX),
         None => {
@@ -140,13 +143,10 @@ fn read<T: DeserializeOwned>(argument: Option<OsString>, name: &str) -> Result<T
         let problem = format!("the {name} is missing; give it as an argument or on stdin");
         return Err(Failure::environment(problem));
     }
-    let crate::json::Parsed { value, dropped, .. } =
-        crate::json::parse(&with_quotes(text.as_bytes())).map_err(|error| {
+    let crate::json::Parsed { value, .. } =
+        crate::json::parse(&with_quotes(text.as_bytes()), crate::json::echo).map_err(|error| {
             Failure::environment(format!("this is no {name} of the service in JSON: {error}"))
         })?;
-    dropped.inspect(|names| {
-        tell(&format!("warning: these fields are unknown, and are ignored: {names}"))
-    });
     Ok(value)
 }
 

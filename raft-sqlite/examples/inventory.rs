@@ -114,7 +114,6 @@ fn service() -> Service {
 }
 
 fn main() -> ExitCode {
-    raft_service::refuse_unknown_fields();
     service().run()
 }
 

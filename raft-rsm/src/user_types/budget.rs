@@ -99,6 +99,7 @@ pub struct Budget {
     field: RefCell<String>,
     ignored: RefCell<Vec<String>>,
     has_map: Cell<bool>,
+    has_untyped: Cell<bool>,
     /// The type of the field or item whose decoding has begun last.
     place_type: Cell<Option<&'static str>>,
     /// Whether the next bytes are the content of a [`SelfDescribing`](crate::SelfDescribing).
@@ -169,6 +170,7 @@ impl Budget {
             field: RefCell::default(),
             ignored: RefCell::default(),
             has_map: Cell::new(false),
+            has_untyped: Cell::new(false),
             place_type: Cell::new(None),
             is_in_wrapper: Cell::new(false),
             wrapped_error: RefCell::new(None),
@@ -202,6 +204,13 @@ impl Budget {
     #[must_use]
     pub fn has_map(&self) -> bool {
         self.has_map.get()
+    }
+
+    /// Returns whether a part of the input was read without a type. serde buffers a tagged enum in this way, and
+    /// [`Budget::into_ignored`] lacks the fields that it drops from its buffer.
+    #[must_use]
+    pub fn has_untyped(&self) -> bool {
+        self.has_untyped.get()
     }
 
     /// Returns the names of the first few unknown fields that were skipped during decoding.

@@ -6,8 +6,8 @@ use axum::extract::Request;
 use axum::http::{Method, Uri};
 use axum::routing::{MethodRouter, get, post};
 use raft_rsm::StateMachine;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::caller::Caller;
 use super::context::Context;
@@ -15,6 +15,7 @@ use super::error::HttpError;
 use super::json::{self, Json, NoParameters, parameters};
 use super::routes::Routes;
 use super::subscriptions::{self, subscribe};
+use crate::json::echo;
 
 /// The maximum size of a query as JSON. The limit is low because a query may wait for a long time, and the
 /// request body no longer counts against the memory budget during that wait.
@@ -50,7 +51,7 @@ async fn command<M: StateMachine>(
     refuse_parameters(request.uri())?;
     // The body keeps its share of the memory budget while the command waits.
     let body = json::read(caller.context(), request, usize::MAX).await?;
-    let command = caller.context().parse(&body.bytes)?;
+    let command = caller.context().parse(&body.bytes, echo)?;
     caller.propose(command).await.map(Json)
 }
 
@@ -81,18 +82,20 @@ fn refuse_parameters(uri: &Uri) -> Result<(), HttpError> {
 }
 
 /// Returns the query of a request: the body of a `POST`, or else the parameter `query`.
-pub(super) async fn query_of<Q: DeserializeOwned>(
+pub(super) async fn query_of<Q: DeserializeOwned + Serialize>(
     context: &Context,
     parameter: Option<String>,
     request: Request,
 ) -> Result<Q, HttpError> {
     match (request.method() == Method::POST, parameter) {
-        (true, None) => context.parse(&json::read(context, request, QUERY_BYTES_MAX).await?.bytes),
+        (true, None) => {
+            context.parse(&json::read(context, request, QUERY_BYTES_MAX).await?.bytes, echo)
+        }
         (true, Some(_)) => Err(HttpError::bad(
             "bad-query",
             "a POST has its query in the body; only a GET takes the parameter query",
         )),
-        (false, text) => context.parse(text.unwrap_or_default().as_bytes()),
+        (false, text) => context.parse(text.unwrap_or_default().as_bytes(), echo),
     }
 }
 

@@ -64,7 +64,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
     }
 
     with_limited_visitor! { Collected:
-        deserialize_any() deserialize_seq() deserialize_map()
+        deserialize_seq() deserialize_map()
         deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
     }
 
@@ -76,6 +76,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
     }
 
     with_limited_visitor! { Name: deserialize_identifier() }
+
+    #[inline]
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.budget.has_untyped.set(true);
+        self.inner.deserialize_any(self.budget.wrap(visitor, Items::Collected))
+    }
 
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {

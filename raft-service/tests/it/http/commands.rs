@@ -30,6 +30,16 @@ fn command_takes_effect_once_through_any_node() {
 }
 
 #[test]
+fn command_with_an_unknown_field_has_no_effect() {
+    let service = Service::electing(1);
+    let node = service.at(NodeId(1));
+    node.stock("key", 1);
+    let misspelt = r#"{"Stock": {"item": "nail", "count": 1, "ifCount": 0}}"#;
+    node.post("/v1/commands", misspelt).refused(400, "bad-json");
+    assert_eq!(node.count("nail"), 1);
+}
+
+#[test]
 fn removed_node_says_that_it_was_removed() {
     let service = Service::electing(2);
     let id = service.follower();
