@@ -222,17 +222,29 @@ fn back_up(data: &Path, to: &Path) -> String {
 }
 
 #[test]
-fn backup_warns_of_outdated_removed_or_lone_node() {
+fn backup_fails_only_if_it_is_known_to_be_outdated() {
     let mut cluster = start_cluster(3, &[]);
     cluster.run(&["put", "key", "first"]).ok();
     for id in 1..=3 {
         wait_until("a current backup", || warnings(&cluster, id).is_empty());
     }
+    let data = cluster.data(3).display().to_string();
+    let outdated =
+        |to: &Path| run(&["backup", "--data", &data, "--to", to.to_str().unwrap(), "--json"]);
     cluster.kill(3);
     cluster.run(&["put", "key", "second"]).ok();
-    wait_until("a warning", || warnings(&cluster, 3).contains("is outdated"));
+    let kept = cluster.dir().join("kept");
+    let ran = outdated(&kept);
+    assert!(ran.code == Some(1) && ran.stderr.contains("is outdated"), "{ran:?}");
+    let summary: serde_json::Value = serde_json::from_slice(&ran.stdout).unwrap();
+    assert_eq!(summary["exit"], 1);
+    run(&["inspect", "--data", kept.to_str().unwrap()]).ok();
     cluster.remove(3);
-    wait_until("a warning", || warnings(&cluster, 3).contains("not a member"));
+    wait_until("a warning", || {
+        outdated(tempfile::tempdir_in(cluster.dir()).unwrap().path())
+            .stderr
+            .contains("not a member")
+    });
     (1..=2).for_each(|id| cluster.kill(id));
     assert!(warnings(&cluster, 1).contains("no leader of its cluster answers"));
 }

@@ -1,4 +1,4 @@
-//! The command `backup`: copies the data of a node, and warns if the copy may be outdated.
+//! The command `backup`: copies the data of a node, and fails if the copy is outdated.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,13 +9,15 @@ use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::{Member, Role};
 use raft_rsm::storage::{Inspection, StorageError};
 use raft_rsm::{
-    Addresses, BackupError, ClientError, NodeId, PlainFiles, Status, Symptom, with_causes,
+    Addresses, BackupError, ClientError, ConnectOptions, NodeId, PlainFiles, Status, Symptom,
+    with_causes,
 };
 use serde_json::json;
 use tempfile::TempDir;
 
 use super::Client;
 use super::bucket::Bucket;
+use super::currency::{Reached, Remarks};
 use super::group_list::{GroupList, groups};
 use super::inspect::{summary_json, summary_text};
 use super::stopped_host;
@@ -25,7 +27,6 @@ use crate::addresses::list;
 use crate::client::{Trust, for_each_node};
 use crate::command_line::named;
 use crate::failure::Failure;
-use crate::output::print_line;
 use crate::stdio::tell;
 use crate::units::seconds;
 
@@ -40,8 +41,8 @@ const SNAPSHOT_WAIT: Duration = Duration::from_secs(10 * 60);
 #[command(after_help = named("\
 Without --data, the command copies the data of the leader over the network, which needs the role operator. With --data, \
 it reads the directory of a node on this machine, which may be running or stopped. The backup has all entries that were on the node's disk when the command \
-began. A running node with a database is asked for a snapshot, which needs the role operator too. The command first asks the members for their state. It warns if the backup lacks committed entries, if the node is \
-not a member, or if no leader answers. The exit code is 0 after a warning too. `{program} restore` starts a new cluster \
+began. A running node with a database is asked for a snapshot, which needs the role operator too. The command first asks the members for their state. If they have committed entries that the backup lacks, the exit code is 1, and \
+the files are kept. A node that runs gets time to catch up. `{program} restore` starts a new cluster \
 from the backup. The directory of a host can be read only while the host is stopped; its groups get one folder each in --to.
 
 Exit code 0 means that --to holds a complete backup: the command has read its copy back, and verified the checksums. For an \
@@ -66,14 +67,14 @@ pub(super) struct BackupArgs {
     id: Option<u64>,
     /// Copy only these groups, if --data is the directory of a stopped host: 7, or 1-100,250 [default: all]
     #[arg(long, value_name = "GROUPS", value_parser = groups, requires = "data")]
-    group: Option<GroupList>,
+    pub(super) group: Option<GroupList>,
     /// Copy the intact part of one damaged group of a stopped host. The backup lacks the first damaged entry and
     /// all later ones
     #[arg(long, requires = "group")]
-    accept_loss: bool,
+    pub(super) accept_loss: bool,
     /// The place for the backup, which must be empty or absent
     #[arg(long, value_name = "DIR|URL")]
-    to: PathBuf,
+    pub(super) to: PathBuf,
     /// Write a plain database file to --to, for other programs such as the sqlite3 shell. --data may then also be
     /// a backup
     #[arg(long)]
@@ -89,7 +90,18 @@ pub(super) struct BackupArgs {
     timeout: Duration,
     /// Describe the backup as a JSON object, like `inspect`, with the array `warnings`
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
+}
+
+impl BackupArgs {
+    /// Returns the options for asking `--cluster`, or else the `members`, whether a backup is current.
+    pub(super) fn connect_options(
+        &self,
+        members: Option<Addresses>,
+    ) -> Result<Option<ConnectOptions>, Failure> {
+        let options = self.cluster.clone().or(members).map(|list| self.trust.options(list));
+        Ok(options.transpose()?.map(|options| for_each_node(options, self.timeout)))
+    }
 }
 
 /// Calls [`Inspection::back_up_with`] with the state machine of the program.
@@ -121,8 +133,7 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
                 "--plain cannot read the directory of a host; back up a group, and give that backup to --data",
             ));
         }
-        return stopped_host::backup(&host, args.group.as_ref(), to, args.accept_loss, args.json)
-            .await;
+        return stopped_host::backup(&host, args).await;
     }
     // If the target is a plain file or an object store, write the backup to a temporary directory first.
     let plain = args.plain.then(|| prepare_export(to, tools.as_ref())).transpose()?;
@@ -135,30 +146,30 @@ pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> R
         tools.map_or_else(|| Box::new(Inspection::back_up) as VerifiedCopy, |it| it.back_up);
     // `from_directory` and `over_network` ask the nodes for their status before they copy. If they asked
     // afterwards, the entries that were committed during the copy would make the backup look outdated.
-    let (copy, Answers { statuses, tls_refusal }) = match (data, &args.cluster) {
+    let (copy, Answers { statuses, tls_refusal, is_of_backup }) = match (data, &args.cluster) {
         (Some(data), _) => from_directory(args, data, dir, back_up)
             .await
             .map_err(|failure| failure.naming(args.data.as_deref().unwrap_or(data), data))?,
         (None, Some(list)) => over_network(args, list, dir).await?,
         (None, None) => return Err(Failure::environment("--data or --cluster is missing")),
     };
-    let mut warnings = warnings(&copy, &statuses, tls_refusal);
+    let mut remarks = remarks(&copy, &statuses, tls_refusal);
+    if is_of_backup {
+        // The operator has asked for the state of that earlier time.
+        remarks.warnings.extend(remarks.outdated.take());
+    }
     if !is_verified && !copy.database.is_empty() {
-        warnings.push(NOT_VERIFIED.to_owned());
+        remarks.warnings.push(NOT_VERIFIED.to_owned());
     }
     let Some((plain, staged)) = plain else {
         let has_read_database = is_verified && args.data.is_some() && !copy.database.is_empty();
         let checked = if has_read_database { Checked::Database } else { Checked::Bytes };
-        return conclude(copy, &checked, to, bucket, &warnings, args.json).await;
+        return conclude(copy, &checked, to, bucket, remarks, args.json).await;
     };
     convert(plain.export, staged.path(), to).await?;
-    warnings.iter().for_each(|warning| tell(&format!("warning: {warning}")));
     let last = copy.last().index.0;
-    print_line(&match args.json {
-        true => json!({ "file": to.to_string_lossy(), "last_index": last, "warnings": warnings })
-            .to_string(),
-        false => format!("wrote {} with the state after entry {last}", to.display()),
-    })
+    let text = format!("wrote {} with the state after entry {last}", to.display());
+    remarks.print(&text, json!({ "file": to.to_string_lossy(), "last_index": last }), args.json)
 }
 
 /// Prepares `backup --plain`. Returns the program's conversion functions, and a temporary directory for the
@@ -211,20 +222,14 @@ pub(crate) async fn conclude(
     checked: &Checked,
     to: &Path,
     bucket: Option<(Bucket, TempDir)>,
-    warnings: &[String],
+    remarks: Remarks,
     as_json: bool,
 ) -> Result<(), Failure> {
     if let Some((bucket, staged)) = &bucket {
         bucket.upload(staged.path()).await?;
         name_by_url(&mut copy, staged.path(), to);
     }
-    warnings.iter().for_each(|warning| tell(&format!("warning: {warning}")));
-    if !as_json {
-        return print_line(&summary_text(&copy, checked));
-    }
-    let mut summary = summary_json(&copy, checked);
-    summary["warnings"] = json!(warnings);
-    print_line(&summary.to_string())
+    remarks.print(&summary_text(&copy, checked), summary_json(&copy, checked), as_json)
 }
 
 /// Replaces the temporary directory `staged` by `url` in the paths that a command prints.
@@ -248,6 +253,20 @@ struct Answers {
     statuses: Vec<Status>,
     /// The error text, if the connection to any node has failed because of TLS.
     tls_refusal: Option<String>,
+    /// Whether the source is a backup itself.
+    is_of_backup: bool,
+}
+
+impl Answers {
+    /// Gives the source time to catch up, if it runs and is still a member.
+    async fn await_source(&self, client: &Client, is_source: impl Fn(&Status) -> bool) {
+        let source =
+            self.statuses.iter().find(|it| is_source(it) && !it.is_removed() && !it.is_witness());
+        if let Some(source) = source.filter(|_| !self.is_of_backup) {
+            let reached = self.statuses.iter().map(Reached::by_node);
+            reached.fold(Reached::default(), Reached::furthest).await_at(client, source.id).await;
+        }
+    }
 }
 
 async fn over_network(
@@ -261,7 +280,7 @@ async fn over_network(
     let Some(freshest) = freshest(&answers) else {
         return Err(no_members(answers.into_values().filter_map(Result::err)));
     };
-    // If the witness is ahead of all full nodes, the backup gets a warning.
+    // If the witness is ahead of all full nodes, the backup is outdated.
     let is_member = |it: &Status| {
         freshest.configuration.member(it.id).is_some_and(|member| member.is(it.id, it.incarnation))
     };
@@ -270,10 +289,11 @@ async fn over_network(
         .flatten()
         .filter(|it| freshest.is_witness() && !it.is_witness() && is_member(it));
     let node = args.id.map_or(full.max_by_key(|it| it.last).unwrap_or(freshest).id, NodeId);
-    let copy = download(&client, node, dir).await?;
     let tls_refusal = tls_refusals(&answers).pop();
     let statuses = answers.into_values().flatten().collect();
-    Ok((copy, Answers { statuses, tls_refusal }))
+    let answers = Answers { statuses, tls_refusal, is_of_backup: false };
+    answers.await_source(&client, |it| it.id == node).await;
+    Ok((download(&client, node, dir).await?, answers))
 }
 
 /// Copies the data of `node` into `dir`, with a progress bar.
@@ -338,6 +358,7 @@ async fn from_directory(
     let client = for_each_node(args.trust.options(cluster)?, args.timeout).connect();
     let answers = ask_the_cluster(&client, &source).await;
     let raft_rsm::Identity { node, incarnation, .. } = source.identity;
+    answers.await_source(&client, |it| it.incarnation == incarnation).await;
     let mut copy = back_up(data, dir);
     let needs_snapshot = matches!(
         &copy,
@@ -360,7 +381,7 @@ async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
         Ok(answers) => answers,
         Err(error) => {
             let tls_refusal = error.is_tls_refusal().then(|| reason(&error));
-            return Answers { statuses: Vec::new(), tls_refusal };
+            return Answers { tls_refusal, ..Answers::default() };
         }
     };
     // Another cluster may listen at these addresses, so use only the nodes whose configuration shares an
@@ -375,11 +396,10 @@ async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
     };
     let tls_refusal = tls_refusals(&answers).pop();
     let statuses = answers.into_values().flatten().filter(is_related).collect();
-    Answers { statuses, tls_refusal }
+    Answers { statuses, tls_refusal, is_of_backup: source.has_file_list }
 }
 
-/// Returns the reasons for which the backup may be outdated.
-fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> Vec<String> {
+fn remarks(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> Remarks {
     let node = copy.identity.node;
     let last = copy.last();
     let term = statuses.iter().map(|status| status.term).max();
@@ -394,10 +414,8 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
             "node {node} is not a member: it was removed, or is not added yet; back up the leader instead"
         ));
     }
-    // Compare the terms too. Even a long log is outdated if its last term is old, because a later
-    // leader may have replaced its last entries.
-    let is_ahead = |other: &&Status| other.commit > last.index || other.last.term > last.term;
-    // The warning advises backing up a node that is ahead. Prefer a node other than the one just copied. The
+    let is_ahead = |other: &&Status| Reached::by_node(other).is_beyond(last);
+    // The error advises backing up a node that is ahead. Prefer a node other than the one just copied. The
     // copied node can be ahead of its own directory if it leads and has a slow disk, and a second backup of
     // it could then be outdated too.
     let rank = |other: &&Status| {
@@ -408,12 +426,10 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
             true => "that node is a witness, so back up a full node once it has caught up",
             false => "back up that node instead",
         };
-        warnings.push(format!(
-            "the backup is outdated: it ends with entry {} of term {}, but node {} has reached entry {} in term {}; \
-             {remedy}",
-            last.index, last.term, ahead.id, ahead.commit, ahead.last.term
-        ));
-    } else if let (None, Some(refusal)) = (leader, refusal) {
+        let lack = Reached::by_node(ahead).lack(last, &format!("node {}", ahead.id));
+        return Remarks { warnings, outdated: lack.map(|lack| format!("{lack}; {remedy}")) };
+    }
+    if let (None, Some(refusal)) = (leader, refusal) {
         warnings.push(format!("cannot check whether the backup is current: {refusal}"));
     } else if leader.is_none() {
         warnings.push(format!(
@@ -421,5 +437,5 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
              if the cluster runs, check --cluster and --tls, or back up the leader"
         ));
     }
-    warnings
+    Remarks { warnings, outdated: None }
 }

@@ -1,16 +1,21 @@
 //! The commands `inspect` and `backup` for the directory of a host that does not run.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use raft_dashboard::hosts::counted;
-use raft_rsm::host::{GroupId, GroupLabel, HostDirectory, HostOptions, StoredReplica};
-use raft_rsm::with_causes;
+use raft_rsm::host::{GroupId, GroupLabel, GroupStatus, HostDirectory, HostOptions, StoredReplica};
+use raft_rsm::raft_core::{Configuration, EntryId};
+use raft_rsm::storage::Inspection;
+use raft_rsm::{Cluster, with_causes};
 use serde_json::{Value, json};
 
-use super::backup::{NOT_VERIFIED, bucket_at, conclude, staging_beside};
+use super::backup::{BackupArgs, NOT_VERIFIED, bucket_at, conclude, staging_beside};
 use super::backup_set::BackupSet;
+use super::currency::{Reached, Remarks};
 use super::entries::{Lines, print_entries};
 use super::group_list::GroupList;
 use super::inspect::{log_json, log_range, members, print_groups};
@@ -149,23 +154,19 @@ fn replica_json(label: &GroupLabel, replica: &StoredReplica) -> Value {
     })
 }
 
-pub(super) async fn backup(
-    host: &HostDirectory,
-    wanted: Option<&GroupList>,
-    to: &Path,
-    accepts_loss: bool,
-    as_json: bool,
-) -> Result<(), Failure> {
+pub(super) async fn backup(host: &HostDirectory, args: &BackupArgs) -> Result<(), Failure> {
+    let BackupArgs { ref to, accept_loss: accepts_loss, json: as_json, .. } = *args;
+    let wanted = args.group.as_ref();
     let labels = select(host, wanted)?;
     let ([label], Some(_)) = (&labels[..], wanted.and_then(|list| list.single)) else {
         if accepts_loss {
             return Err(Failure::environment("--accept-loss takes one group; use --group ID"));
         }
         let destroyed = if wanted.is_none() { &host.destroyed[..] } else { &[] };
-        return back_up_several(host, &labels, destroyed, to, as_json);
+        return back_up_several(host, &labels, destroyed, args).await;
     };
     let bucket = bucket_at(to)?;
-    let dir = bucket.as_ref().map_or(to, |(_, staged)| staged.path());
+    let dir = bucket.as_ref().map_or(&**to, |(_, staged)| staged.path());
     let back_up =
         if accepts_loss { HostDirectory::back_up_intact_part } else { HostDirectory::back_up };
     let copy = back_up(host, label, dir, staging_beside(dir)?.path()).map_err(Failure::caused)?;
@@ -179,30 +180,80 @@ pub(super) async fn backup(
         );
     }
     warnings.extend((!copy.database.is_empty()).then(|| NOT_VERIFIED.to_owned()));
-    conclude(copy, &Checked::Bytes, to, bucket, &warnings, as_json).await
+    let copies = Copies::from([(label.id, Copied::of(&copy))]);
+    let outdated = if accepts_loss { None } else { find_outdated(&copies, args).await? };
+    conclude(copy, &Checked::Bytes, to, bucket, Remarks { warnings, outdated }, as_json).await
+}
+
+/// The end of a group's backup.
+struct Copied {
+    last: EntryId,
+    members: Configuration,
+}
+
+type Copies = BTreeMap<GroupId, Copied>;
+
+impl Copied {
+    fn of(copy: &Inspection) -> Copied {
+        Copied { last: copy.last(), members: copy.configuration().cloned().unwrap_or_default() }
+    }
+
+    /// Another cluster may listen at the same addresses, but it shares no incarnation.
+    fn is_related(&self, status: &GroupStatus) -> bool {
+        let theirs = status.configuration.members();
+        let mut own = self.members.members().into_iter().filter(|it| it.incarnation.is_some());
+        own.any(|own| theirs.iter().any(|other| other.incarnation == own.incarnation))
+    }
+}
+
+/// Asks the other hosts, and describes the first backup whose group has gone on without this host.
+async fn find_outdated(copies: &Copies, args: &BackupArgs) -> Result<Option<String>, Failure> {
+    let members = copies.values().flat_map(|it| it.members.members());
+    let addresses = BTreeMap::from_iter(members.map(|it| (it.id, &it.address)));
+    let Some(options) = args.connect_options(Cluster::new(addresses).ok().map(Into::into))? else {
+        return Ok(None);
+    };
+    let client = &options.connect_hosts();
+    let ask = async |host| {
+        let mut found = None;
+        let compare = |status: GroupStatus| {
+            let copy =
+                copies.get(&status.id).filter(|it| found.is_none() && it.is_related(&status));
+            let who = || format!("group {} on host {host}", status.id);
+            if let Some(copy) = copy {
+                found = Reached::by_replica(&status).lack(copy.last, &who());
+            }
+        };
+        // A host that does not answer is no evidence.
+        let _ = client.visit_groups(host, false, compare).await;
+        found
+    };
+    let running = client.discover().await.into_iter().filter(|(_, it)| it.is_ok());
+    let found = join_all(running.map(|(host, _)| ask(host))).await.into_iter().flatten().next();
+    Ok(found.map(|lack| format!("{lack}; use `group backup` instead")))
 }
 
 /// Backs up several groups. If one group fails, continues with the rest, because this directory might hold
 /// the only copy of the remaining groups.
-fn back_up_several(
+async fn back_up_several(
     host: &HostDirectory,
     labels: &[&GroupLabel],
     destroyed: &[GroupId],
-    to: &Path,
-    as_json: bool,
+    args: &BackupArgs,
 ) -> Result<(), Failure> {
+    let to = &args.to;
     let set = BackupSet::begin(to)?;
     let staging = staging_beside(to)?;
-    let mut done = Vec::new();
+    let mut done = Copies::new();
     let mut reported_at = Instant::now();
     for label in labels {
         let folder = set.folder(label.id);
         let copied = match set.has(label.cluster, label.id) {
-            true => Ok(()),
-            false => host.back_up(label, &folder, staging.path()).map(drop),
+            true => Inspection::of(&folder),
+            false => host.back_up(label, &folder, staging.path()),
         };
         match copied {
-            Ok(()) => done.push(label.id),
+            Ok(copy) => _ = done.insert(label.id, Copied::of(&copy)),
             Err(error) => tell(&format!("warning: group {}: {}", label.id, with_causes(&error))),
         }
         if reported_at.elapsed() >= REPORT_EACH {
@@ -217,10 +268,9 @@ fn back_up_several(
             labels.len()
         )));
     }
-    set.complete(&done, destroyed)?;
-    tell(&format!("warning: {OUTDATED}"));
-    print_line(&match as_json {
-        true => json!({ "backed_up": done.len(), "warnings": [OUTDATED] }).to_string(),
-        false => format!("backed up {}", counted(done.len(), "group")),
-    })
+    set.complete(&Vec::from_iter(done.keys().copied()), destroyed)?;
+    let outdated = find_outdated(&done, args).await?;
+    let text = format!("backed up {}", counted(done.len(), "group"));
+    let remarks = Remarks { warnings: vec![OUTDATED.to_owned()], outdated };
+    remarks.print(&text, json!({ "backed_up": done.len() }), args.json)
 }

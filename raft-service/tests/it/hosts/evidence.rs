@@ -90,6 +90,23 @@ fn backup_does_not_choose_between_a_group_and_its_old_copy() {
 }
 
 #[test]
+fn backup_of_a_stopped_host_fails_while_others_are_ahead() {
+    let mut hosts = running_hosts(3);
+    create_marked_group(&hosts, "1,2,3");
+    for host in 1..=3 {
+        hosts.json(&format!("group backup 1 --host {host} --to of{host}"));
+    }
+    hosts.kill(3);
+    block_on(hosts.group(1).session().propose(&"late".to_owned())).unwrap();
+    hosts.fails("backup --data node3 --to all", 1, "the backup is outdated");
+    hosts.fails("backup --data node3 --group 1 --to one", 1, "the backup is outdated");
+    hosts.raftctl("inspect --data all --json").json();
+    hosts.raftctl("inspect --data one --json").json();
+    hosts.kill_all();
+    hosts.json("backup --data node3 --to last");
+}
+
+#[test]
 fn restore_on_a_drained_host_succeeds_with_a_warning() {
     let hosts = running_hosts(2);
     create_marked_group(&hosts, "1");
