@@ -3,7 +3,7 @@
 //! | check | where |
 //! |---|---|
 //! | the program reads the stored commands as they were written | [`ProgramCheck::begin`] |
-//! | it reads the snapshot as it was written, and gives the same responses again | `applier/replay.rs` |
+//! | it reads the snapshot as it was written, skips no stored field, and gives the same responses again | `applier/replay.rs` |
 //! | a node that was outvoted agrees with the majority again | `driver/duties/divergence.rs` |
 //!
 //! `driver/duties/recording.rs` keeps the baseline current.
@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use raft_core::{LogIndex, Restored};
 
 use crate::storage::baseline::{Accepted, Baseline, Recorded};
-use crate::user_types::shape::CommandShapes;
+use crate::user_types::shape::{CommandShapes, DroppedFields};
 
 /// The environment variable for [`crate::Options::accept_change`].
 const VARIABLE: &str = "RAFT_ACCEPT_CHANGE";
@@ -93,6 +93,8 @@ pub(crate) struct ProgramCheck {
     pub(crate) commands: CommandShapes,
     /// A change of the commands that may explain a later error of decoding.
     pub(crate) command_change: Option<String>,
+    /// The fields that the commands have lost, if any, and the last entry that may have values for them.
+    pub(crate) dropped: Option<(DroppedFields, LogIndex)>,
     /// The result of [`Acceptance::advice`].
     pub(crate) how_to_accept: String,
 }
@@ -139,6 +141,8 @@ impl ProgramCheck {
             is_accepted: value.is_some(),
             commands,
             command_change: changes.other,
+            dropped: Some((changes.dropped, log.terms.last().index))
+                .filter(|(fields, _)| !fields.is_empty()),
             how_to_accept,
         })
     }

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use test_cluster::{assert_fails, patient};
-use test_support::eventually;
+use test_support::{assert_contains, eventually, wait_until};
 
 use crate::embedding::pipes::Pipes;
 use crate::embedding::sum::{Sum, Sums, members, on_pipes, sums};
@@ -120,7 +120,7 @@ fn trial_finds_a_bad_restore_before_the_first_snapshot() {
 }
 
 #[test]
-fn trial_fails_on_a_key_that_it_has_skipped() {
+fn trial_and_start_refuse_a_command_with_a_dropped_field() {
     #[derive(Debug, Default, Serialize, Deserialize)]
     struct Sale {
         cents: u32,
@@ -136,10 +136,28 @@ fn trial_fails_on_a_key_that_it_has_skipped() {
     let raft = block_on(on_pipes(&Pipes::default())(1, options).serve(first())).unwrap();
     let sale = || SelfDescribing::new(Sale { cents: 5, buyer: Some("Ada".into()) });
     eventually("a command", || block_on(raft.propose(sale())).ok());
+    wait_until("the stored shapes", || {
+        let baseline = std::fs::read(data.path().join(".baseline")).unwrap_or_default();
+        String::from_utf8_lossy(&baseline).contains("buyer")
+    });
     block_on(raft.shutdown());
     let found = Inspection::of(data.path()).unwrap();
     found.try_restore(first()).unwrap();
-    assert_fails(found.try_restore(Count::<SelfDescribing<Shorter>>::default()), "buyer");
+    let second = Count::<SelfDescribing<Shorter>>::default;
+    assert_fails(found.try_restore(second()), "buyer");
+
+    let options = || {
+        let options = patient(ServeOptions::auto(&members(1), NodeId(1), data.path()));
+        on_pipes(&Pipes::default())(1, options)
+    };
+    for _ in 0..2 {
+        let raft = block_on(options().serve(second())).unwrap();
+        wait_until("the refusal", || !raft.status().running);
+        assert_contains(&block_on(raft.stopped()), &["`Sale.buyer` would be lost"]);
+        block_on(raft.shutdown());
+    }
+    let raft = block_on(options().serve(first())).unwrap();
+    eventually("a command", || block_on(raft.propose(sale())).ok());
 }
 
 #[test]

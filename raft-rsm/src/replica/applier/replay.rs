@@ -13,7 +13,7 @@ use crate::error::StopReason;
 use crate::replica::checksum::{is_reset, next_reset};
 use crate::replica::program_check::{GO_BACK, ProgramCheck, UNREPEATABLE};
 use crate::storage::baseline::Recorded;
-use crate::user_types::shape::{self, StateShapes};
+use crate::user_types::shape::{self, DroppedFields, StateShapes};
 use crate::versions;
 
 /// The node cannot tell this case from a wrong program.
@@ -34,10 +34,23 @@ pub(super) struct Replay {
     has_warned: bool,
     state: Option<(EntryId, StateShapes)>,
     command_change: Option<String>,
+    /// See [`ProgramCheck::dropped`]. `None` once the applier has passed that entry.
+    dropped: Option<(DroppedFields, LogIndex)>,
     how_to_accept: String,
 }
 
 impl Replay {
+    /// Fails if decoding the command at `index` has skipped the value of a dropped field.
+    #[cold]
+    fn check_skipped(&mut self, index: LogIndex) -> Result<(), StopReason> {
+        self.dropped.take_if(|(_, last)| index > *last);
+        let loss = self.dropped.as_ref().and_then(|(fields, _)| fields.watched_loss());
+        loss.map_or(Ok(()), |loss| {
+            let problem = format!("in entry {index}, {loss}; {GO_BACK}; {}", self.how_to_accept);
+            Err(StopReason::Unreadable { problem })
+        })
+    }
+
     fn compare(&mut self, expected: Recorded, checksum: u32) -> Result<(), StopReason> {
         let last = expected.id.index;
         if checksum == expected.checksum {
@@ -77,13 +90,22 @@ impl Applier {
             has_warned: false,
             state: check.baseline.state.clone(),
             command_change: check.command_change.clone(),
+            dropped: check.dropped.clone(),
             how_to_accept: check.how_to_accept.clone(),
         }));
+    }
+
+    /// The result must live while entries are applied.
+    pub(super) fn watch_dropped_fields(&self) -> Option<impl Drop + use<>> {
+        self.replay.as_ref()?.dropped.as_ref().map(|_| DroppedFields::watch())
     }
 
     /// Is called after each entry, and before the checksum is reset.
     #[inline(always)]
     pub(super) fn check_responses(&mut self) -> Result<(), StopReason> {
+        if let Some(replay) = self.replay.as_deref_mut().filter(|it| it.dropped.is_some()) {
+            replay.check_skipped(self.applied.index)?;
+        }
         let is_due =
             |it: &Replay| self.applied.index >= it.next_index || self.time.as_secs() != it.second;
         if self.replay.as_deref().is_some_and(is_due) { self.report_responses() } else { Ok(()) }

@@ -110,6 +110,7 @@ pub(crate) fn program_check(baseline: Baseline) -> Box<ProgramCheck> {
         accepted_for: Duration::ZERO,
         commands: CommandShapes::default(),
         command_change: None,
+        dropped: None,
         how_to_accept: String::new(),
     })
 }

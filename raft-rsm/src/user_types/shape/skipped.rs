@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use super::images::scoped;
 use super::layout::Place;
 use crate::quoted::Quoted;
+use crate::sync::OnDrop;
 
 const KEYS_MAX: usize = 256;
 const LISTED_KEYS_MAX: usize = 8;
@@ -29,6 +30,22 @@ impl DroppedFields {
 
     pub(super) fn append(&mut self, mut other: DroppedFields) {
         self.0.append(&mut other.0);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Collects the keys that this thread skips, until the result is dropped.
+    pub(crate) fn watch() -> impl Drop {
+        let is_outermost = SKIPPED.with_borrow(Option::is_none);
+        SKIPPED.with_borrow_mut(|keys| _ = keys.get_or_insert_default());
+        OnDrop(move || SKIPPED.with_borrow_mut(|keys| drop(keys.take_if(|_| is_outermost))))
+    }
+
+    /// Returns the [loss](DroppedFields::loss) since the call of [`DroppedFields::watch`].
+    pub(crate) fn watched_loss(&self) -> Option<String> {
+        SKIPPED.with_borrow(|keys| self.loss(keys.as_deref()?))
     }
 
     /// Returns a clause that names the first of these fields that is among the `skipped` keys.
