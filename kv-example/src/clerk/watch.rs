@@ -61,8 +61,8 @@ pub enum WatchError {
     /// several seconds may still have them. To continue, read the keys, and start a new watch one revision
     /// after the revision that the read returned.
     ///
-    /// A watch from before a restore or a recovery of the cluster always gets this error, because
-    /// the changes that it has returned may have been undone.
+    /// A position from before a restore or a recovery of the cluster always gets this error, because
+    /// the changes before it may have been undone.
     #[error("the history before revision {oldest} is forgotten")]
     Compacted {
         /// At least one node remembers all events from this revision on.

@@ -51,6 +51,11 @@ pub(super) async fn watch(args: WatchArgs) -> Result<(), Failure> {
     while left > 0 {
         let event = match watch.next().await {
             Ok(event) => event,
+            Err(WatchError::Client(error)) if error.is_other_cluster() => {
+                return Err(Failure::refused(format!(
+                    "{error}; read the keys again, and watch without --from"
+                )));
+            }
             // Keep trying while the cluster is unavailable. The watch loses no event, and the next event may
             // come long after the outage.
             Err(WatchError::Client(error @ ClientError::Unavailable { .. })) => {

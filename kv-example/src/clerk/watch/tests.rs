@@ -85,8 +85,8 @@ impl Connector for Stage {
         let Some(Request::Query(query)) = read_request(&request) else { panic!() };
         let query: Query = postcard::from_bytes(query).unwrap();
         if !is_stale && !node.store.is_ready(&query, LogIndex(0)) {
-            // The encoded request contains the versions, then the time to wait, then the query.
-            *now += postcard::take_from_bytes::<Duration>(&request[10..]).unwrap().0;
+            // The encoded request contains the digest of the types and the versions, then the time to wait, then the query.
+            *now += postcard::take_from_bytes::<Duration>(&request[18..]).unwrap().0;
         }
         if *answers_to_lose > 0 {
             *answers_to_lose -= 1;
