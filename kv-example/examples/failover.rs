@@ -91,7 +91,10 @@ async fn write(client: Client<Store>, acknowledged: Acknowledged) {
     loop {
         match clerk.put("key", Bytes::from_static(b"value"), version).await {
             Ok(written) => version = written,
-            Err(PutError::Maybe) => version = Version(version.0 + 1),
+            Err(PutError::Maybe) => match clerk.get("key").await {
+                Ok(found) => version = found.map_or(Version::ABSENT, |found| found.version),
+                Err(error) => return eprintln!("failover: a read failed: {error}"),
+            },
             Err(error) => {
                 eprintln!("failover: a write failed: {error}");
                 return;

@@ -8,10 +8,9 @@
 //! with a version error, an earlier copy may have succeeded, and the result is "maybe". A version
 //! error for the first copy means that the write definitely failed.
 //!
-//! Deleting a key resets its version. If a key is deleted and created again, a resent write can take effect
-//! twice: once before the deletion and once after it. If a deletion specifies no expected version, the store
-//! cannot recognize a duplicate of it, so the clerk sends such a deletion only once. If the answer is lost,
-//! the result is "maybe".
+//! Version 0 is the only one that a key can have again, so a resent creation takes effect twice if another client
+//! deletes the key in between. If a deletion or a transaction names no version that it changes, the store cannot
+//! recognize its duplicate. The clerk therefore sends it only once, and the result is "maybe" if the answer is lost.
 //!
 //! *In a session* ([`Clerk::in_session`]), the nodes recognize duplicates. Every write takes effect
 //! exactly once and always gets the same answer, however often it is sent. The result is "maybe"
@@ -29,7 +28,7 @@ pub use self::error::{DeleteError, LeaseError, PutError, TransactError};
 pub use self::watch::{Watch, WatchError};
 use crate::store::{
     Answer, Command, Cursor, LeaseId, LeaseInfo, Page, Query, Response, Revision, Store,
-    Transaction, Version, Versioned,
+    Transaction, Version, Versioned, Write,
 };
 
 /// A client of the store. It is cheap to clone, and can have any number of requests in flight.
@@ -181,6 +180,25 @@ impl Clerk {
         error::put(self.carry_out(&command).await?)
     }
 
+    /// Like [`Clerk::put`], but ties the key to a lease. Returns `None` if the lease has ended or has too many keys.
+    pub(crate) async fn put_tied(
+        &self,
+        key: &str,
+        value: Bytes,
+        version: Version,
+        lease: LeaseId,
+    ) -> Result<Option<Version>, PutError> {
+        let command =
+            Command::Set { key: key.to_owned(), value, version: Some(version), lease: Some(lease) };
+        let answered = self.carry_out(&command).await?;
+        match (matches!(answered.response, Response::NoLease | Response::TooMany), answered.resent)
+        {
+            (true, true) => Err(PutError::Maybe),
+            (true, false) => Ok(None),
+            (false, _) => error::put(answered).map(Some),
+        }
+    }
+
     /// Deletes `key`, and returns the version that it had. If `version` is given, the key is
     /// deleted only if it has this version.
     ///
@@ -196,23 +214,20 @@ impl Clerk {
         version: Option<Version>,
     ) -> Result<Version, DeleteError> {
         let command = Command::Delete { key: key.to_owned(), version };
-        let answered = match (&self.session, version) {
-            (None, None) => {
-                Answered { response: self.client.propose(&command).await?, resent: false }
-            }
-            (Some(_), _) | (None, Some(_)) => self.carry_out(&command).await?,
-        };
-        error::delete(answered)
+        error::delete(self.carry_out_once(&command, version.is_some()).await?)
     }
 
     /// Applies all writes of the transaction atomically if all its conditions hold, and returns the
-    /// revision of the writes. Without a session, a resent transaction can take effect twice,
-    /// unless one of its conditions prevents that.
+    /// revision of the writes. Without a session, the clerk resends a transaction after a lost answer only if
+    /// its writes break one of its conditions.
     ///
     /// # Errors
     /// Returns a [`TransactError`]. Each variant says whether the writes may have been made.
     pub async fn transact(&self, transaction: Transaction) -> Result<Revision, TransactError> {
-        error::transact(self.carry_out(&Command::Transact(transaction)).await?)
+        let rejects_duplicate = breaks_own_condition(&transaction);
+        error::transact(
+            self.carry_out_once(&Command::Transact(transaction), rejects_duplicate).await?,
+        )
     }
 
     /// Grants a lease. The lease ends once `ttl` passes without a [renewal](Clerk::keep_alive). This time is
@@ -261,6 +276,18 @@ impl Clerk {
         }
     }
 
+    /// Resends the command only if the session or the command's own condition rejects a duplicate.
+    async fn carry_out_once(
+        &self,
+        command: &Command,
+        rejects_duplicate: bool,
+    ) -> Result<Answered<Response>, ClientError> {
+        if rejects_duplicate || self.session.is_some() {
+            return self.carry_out(command).await;
+        }
+        Ok(Answered { response: self.client.propose(command).await?, resent: false })
+    }
+
     async fn carry_out(&self, command: &Command) -> Result<Answered<Response>, ClientError> {
         match &self.session {
             // A session carries out the command exactly once, so the response is never ambiguous.
@@ -271,6 +298,17 @@ impl Clerk {
             None => self.client.propose_until_answered(command).await,
         }
     }
+}
+
+/// Returns whether a condition of the transaction no longer holds after its writes.
+fn breaks_own_condition(Transaction { conditions, writes }: &Transaction) -> bool {
+    conditions.iter().any(|condition| {
+        match writes.iter().rfind(|write| write.key() == condition.key) {
+            Some(Write::Put { .. }) => true,
+            Some(Write::Delete { .. }) => condition.version != Version::ABSENT,
+            None => false,
+        }
+    })
 }
 
 /// Returns the error for an answer that does not fit the request. Such an answer means that the

@@ -1,13 +1,13 @@
 //! The replicated state machine: a map from keys to versioned values.
 //!
-//! Each key has a version, which starts at 1 and grows with each write. A write can name the version that it
+//! Each key has a version, which grows with each write and never repeats. A write can name the version that it
 //! replaces. If two clients read the same version and both write, the second write fails, so no client
 //! overwrites a value that it has not seen. A [`Transaction`] writes several keys atomically. A key that is
 //! tied to a lease is deleted when the lease ends. Clients can watch the changes to keys.
 //!
-//! A key's version starts again at 1 after a deletion, so two values of a key can have the same version.
-//! Version 2 of the state machine adds conditions that tell such values apart ([`Version::written_at`]). Its
-//! snapshots also record which keys have changed recently.
+//! The state machine has three versions. In the first, a key starts again at 1 after a deletion. Version 2 adds
+//! conditions that tell such values apart ([`Version::written_at`]), and its snapshots record which keys have
+//! changed recently. From version 3 on, a key skips the versions that it may have had before.
 
 mod command;
 mod history;
@@ -19,6 +19,7 @@ mod recent;
 mod repeats;
 #[cfg(test)]
 mod tests;
+pub(crate) mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,6 +40,7 @@ pub(crate) use self::quota::Quota;
 use self::quota::entry_bytes;
 use self::recent::HiddenChanges;
 pub(crate) use self::repeats::{RECOVERY_SKIPS, Repeats};
+use self::versions::Forgotten;
 
 /// The maximum size of the keys and values on one page of a scan, in bytes. This limit ensures that
 /// the page fits into a message. A page has at least one entry, even if that entry exceeds the
@@ -53,7 +55,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 48;
 const LEASE_KEYS_LISTED_MAX: usize = 1000;
 
 /// The version of the state machine: see the module documentation.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
 
 /// The state machine of the store.
 ///
@@ -86,12 +88,13 @@ struct State {
     revision: Revision,
     /// The log time of the last applied entry.
     time: Duration,
-    /// The record of key versions that may have been used before. Empty until version 2 of the state
-    /// machine is active.
+    /// The record of the key versions that version 2 of the state machine may have used twice.
     repeats: Repeats,
     /// The recent changes that cannot be derived from `map`, such as deletions. `None` until version 2 of the
     /// state machine is active.
     hidden: Option<HiddenChanges>,
+    /// The versions that no key may get again. `None` until version 3 of the state machine is active.
+    forgotten: Option<Forgotten>,
 }
 
 /// The type of a key. `SmolStr` stores up to 23 bytes inline, so a search in the map compares short keys
@@ -179,6 +182,20 @@ impl Store {
         Response::Written { version: self.write(at, key, value, lease) }
     }
 
+    fn overwrite(
+        &mut self,
+        at: Revision,
+        key: &str,
+        value: Bytes,
+        lease: Option<LeaseId>,
+    ) -> Response {
+        let is_new = self.get(key).is_none();
+        match self.set(at, key, value, None, lease) {
+            Response::Written { version } if is_new => Response::Created { version },
+            response => response,
+        }
+    }
+
     /// Returns why these keys cannot be tied to a lease, or `None` if they can. Keys that are already tied to
     /// this lease do not count again towards its maximum number of keys.
     fn cannot_tie(&self, lease: LeaseId, keys: &BTreeSet<&str>) -> Option<Response> {
@@ -258,12 +275,15 @@ impl Store {
     fn write(&mut self, at: Revision, key: &str, value: Bytes, lease: Option<LeaseId>) -> Version {
         let added = entry_bytes(key, &value);
         let mut freed = 0;
-        let State { map, leases, .. } = &mut self.state;
+        let State { map, leases, repeats, forgotten, .. } = &mut self.state;
+        let forgotten = forgotten.unwrap_or_default();
         let new =
             |version, created| Arc::new(Versioned { version, value, created, modified: at, lease });
         let (key, written, versioned) = match map.get_key_value_mut(key) {
             Some((key, stored)) => {
-                let before = std::mem::replace(stored, new(stored.version.next(), stored.created));
+                let version =
+                    forgotten.version_after(stored.version, !repeats.is_unique(key, stored));
+                let before = std::mem::replace(stored, new(version, stored.created));
                 freed = entry_bytes(key, &before.value);
                 if let Some(before) = before.lease {
                     leases.untie(key, before);
@@ -272,7 +292,7 @@ impl Store {
             }
             None => {
                 let key = Key::from(key);
-                let versioned = new(Version::ABSENT.next(), at);
+                let versioned = new(forgotten.version_after(Version::ABSENT, true), at);
                 map.insert(key.clone(), Arc::clone(&versioned));
                 (key, None, versioned)
             }
@@ -287,9 +307,12 @@ impl Store {
     }
 
     fn remove(&mut self, at: Revision, key: &str) {
-        let State { map, leases, .. } = &mut self.state;
+        let State { map, leases, forgotten, .. } = &mut self.state;
         let Some((key, removed)) = map.remove_with_key(key) else { return };
         let Versioned { version, modified, lease, .. } = *removed;
+        if let Some(forgotten) = forgotten {
+            forgotten.add_deleted(version);
+        }
         if let Some(lease) = lease {
             leases.untie(&key, lease);
         }
@@ -330,7 +353,9 @@ impl Store {
                 hidden.push(revision, key.clone());
             }
             let repeats = &mut self.state.repeats;
-            if repeats.changed(before, revision) | (is_deletion && repeats.deleted(&key, revision))
+            if repeats.ended.is_none()
+                && repeats.changed(before, revision)
+                    | (is_deletion && repeats.deleted(&key, revision))
             {
                 self.publish_repeats();
             }
@@ -339,11 +364,19 @@ impl Store {
         self.history.push(at, key, happened, self.limits.history_bytes_max);
     }
 
-    /// Starts to record the additional state of version 2 of the state machine, once that version
+    /// Starts to record the additional state of each version of the state machine, once that version
     /// is active.
     fn begin_version(&mut self, context: &Context) {
-        if self.state.hidden.is_none() && context.version() >= VERSION {
+        if self.state.hidden.is_none() && context.version() >= 2 {
             self.state.hidden = Some(HiddenChanges::from(self.revision().next()));
+        }
+        if let State { forgotten: forgotten @ None, hidden: Some(hidden), repeats, .. } =
+            &mut self.state
+            && context.version() >= 3
+        {
+            *forgotten = Some(Forgotten::before(context, repeats, hidden.oldest));
+            repeats.ended = Some(Revision(context.index.0));
+            self.publish_repeats();
         }
     }
 
@@ -431,7 +464,10 @@ impl StateMachine for Store {
 
     fn since(command: &Command) -> u32 {
         let is_plain = |version: Version| matches!(version.expected(), Expected::Version(_));
-        if command.conditions().all(is_plain) { 1 } else { VERSION }
+        if matches!(command, Command::Overwrite { .. }) {
+            return 3;
+        }
+        if command.conditions().all(is_plain) { 1 } else { 2 }
     }
 
     fn never_blocks(&self) -> bool {
@@ -445,6 +481,7 @@ impl StateMachine for Store {
             Command::Set { key, value, version, lease } => {
                 self.set(at, &key, value, version, lease)
             }
+            Command::Overwrite { key, value, lease } => self.overwrite(at, &key, value, lease),
             Command::Delete { key, version } => self.delete(at, &key, version),
             Command::Transact(transaction) => self.transact(at, transaction),
             Command::Grant { ttl } => self.grant(at, ttl),
@@ -474,7 +511,11 @@ impl StateMachine for Store {
     }
 
     fn recovered(&mut self, context: &Context) {
-        self.forget_changes_until(Revision(context.index.0));
+        let at = Revision(context.index.0);
+        self.forget_changes_until(at);
+        if let Some(forgotten) = &mut self.state.forgotten {
+            forgotten.add_recovery(at);
+        }
     }
 
     fn due(&self) -> Option<Duration> {

@@ -5,13 +5,14 @@
 //! | this file | reads, puts, deletions and transactions |
 //! | `swarm/leases_and_watches.rs` | leases and watches |
 //! | `swarm/forwarded.rs` | writes that a node forwards to its leader |
-//! | `swarm/model.rs` | the model of the keys for the linearizability checker |
+//! | `swarm/model.rs`, `swarm/key_model.rs` | the models of all keys and of one for the linearizability checker |
 //! | `swarm/outcome.rs` | what a client knows after an operation |
 //! | `swarm/oracle.rs` | the effects that the commands in the log must have |
 //! | `swarm/judge.rs` | compares these effects with the observations of the clients |
 
 mod forwarded;
 mod judge;
+mod key_model;
 mod leases_and_watches;
 mod model;
 pub(crate) mod oracle;
@@ -27,12 +28,13 @@ use bytes::Bytes;
 use raft_rsm::{Client, ClientOptions, Options, Runtime, StateMachine};
 use raft_sim::event::Digest;
 use raft_sim::history::Ended;
-use raft_sim::model::register::{self, VersionedStore};
+use raft_sim::model::register;
 use raft_sim::random::Random;
 use raft_sim::workload::{Factory, Session, ToldTo, Workload, command_failed};
 
 use self::forwarded::Forwarded;
 use self::judge::Observations;
+pub use self::key_model::Model;
 use self::model::TOGETHER;
 pub use self::model::{Keys, Model as StoreModel, Reply, Request};
 use self::outcome::{answered, deleted, of_key, transacted};
@@ -155,9 +157,6 @@ enum WriteMode {
     Named(u64),
 }
 
-/// The model of a single key. It compares values by their digests.
-pub type Model = VersionedStore<String, Digest>;
-
 /// The outcome of an operation on one key, as far as the client knows it.
 pub type Outcome = Ended<register::Reply<Digest>>;
 
@@ -209,8 +208,8 @@ impl<M: StoreMachine> Workload for Clients<M> {
         Some(Query::Get { key: format!("{kind}{}", random.index(self.keys)) })
     }
 
-    fn judge(&self, told: &[ToldTo<M>]) -> Result<(), String> {
-        self.kept().judge(told)
+    fn judge_with_versions(&self, told: Vec<(u32, ToldTo<M>)>) -> Result<(), String> {
+        self.kept().judge(&told)
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
@@ -454,7 +453,10 @@ impl<M> Clients<M> {
             }),
             Command::Transact(transaction) => Request::transact(transaction),
             Command::Set { key, value, version, .. } => Request::set(key, value, *version),
-            Command::Grant { .. } | Command::KeepAlive { .. } | Command::Revoke { .. } => {
+            Command::Overwrite { .. }
+            | Command::Grant { .. }
+            | Command::KeepAlive { .. }
+            | Command::Revoke { .. } => {
                 return Ended::Failed;
             }
         };
@@ -582,6 +584,7 @@ async fn by_clerk(clerk: &Clerk, command: Command) -> Ended<Reply> {
         Command::Delete { key, version } => of_key(deleted(clerk.delete(&key, version).await)),
         Command::Transact(transaction) => transacted(clerk.transact(transaction).await),
         Command::Set { .. }
+        | Command::Overwrite { .. }
         | Command::Grant { .. }
         | Command::KeepAlive { .. }
         | Command::Revoke { .. } => Ended::Failed,

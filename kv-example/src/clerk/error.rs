@@ -109,6 +109,7 @@ pub(super) fn put(answered: Answered<Response>) -> Result<Version, PutError> {
         | Response::ConditionFailed { .. }
         | Response::Granted { .. }
         | Response::KeptAlive { .. }
+        | Response::Created { .. }
         | Response::Revoked
         | Response::NoLease
         | Response::TooMany => Err(wrong_kind().into()),
@@ -127,6 +128,7 @@ pub(super) fn delete(answered: Answered<Response>) -> Result<Version, DeleteErro
         | Response::ConditionFailed { .. }
         | Response::Granted { .. }
         | Response::KeptAlive { .. }
+        | Response::Created { .. }
         | Response::Revoked
         | Response::NoLease
         | Response::TooMany => Err(wrong_kind().into()),
@@ -151,6 +153,7 @@ pub(super) fn transact(answered: Answered<Response>) -> Result<Revision, Transac
         | Response::NoKey
         | Response::Granted { .. }
         | Response::KeptAlive { .. }
+        | Response::Created { .. }
         | Response::Revoked => Err(wrong_kind().into()),
     }
 }
@@ -166,6 +169,7 @@ pub(super) fn granted(answered: &Answered<Response>) -> Result<LeaseId, LeaseErr
         | Response::Committed { .. }
         | Response::ConditionFailed { .. }
         | Response::KeptAlive { .. }
+        | Response::Created { .. }
         | Response::Revoked
         | Response::NoLease => Err(wrong_kind().into()),
     }
@@ -182,6 +186,7 @@ pub(super) fn kept_alive(answered: &Answered<Response>) -> Result<Duration, Leas
         | Response::Committed { .. }
         | Response::ConditionFailed { .. }
         | Response::Granted { .. }
+        | Response::Created { .. }
         | Response::Revoked
         | Response::TooMany => Err(wrong_kind().into()),
     }
@@ -190,7 +195,8 @@ pub(super) fn kept_alive(answered: &Answered<Response>) -> Result<Duration, Leas
 pub(super) fn revoked(answered: &Answered<Response>) -> Result<(), ClientError> {
     match answered.response {
         Response::Revoked | Response::NoLease => Ok(()),
-        Response::Written { .. }
+        Response::Created { .. }
+        | Response::Written { .. }
         | Response::Deleted { .. }
         | Response::VersionMismatch { .. }
         | Response::NoKey

@@ -17,10 +17,10 @@ use ring::digest::{self, Digest};
 use serde_json::{Value, json};
 
 use super::{DeleteArgs, ExportArgs, GetArgs, ImportArgs, PutArgs, ScanArgs};
-use crate::clerk::{Clerk, DeleteError, PutError, TransactError};
+use crate::clerk::{Clerk, DeleteError, PutError};
 use crate::limits::VALUE_BYTES_POSSIBLE;
 use crate::output::{self, print, print_line, progress_bar, stdout_outcome};
-use crate::store::{self, Condition, LeaseId, Store, Transaction, Version, Versioned};
+use crate::store::{LeaseId, Store, Version, Versioned};
 use crate::text::{self, ExportError, Import, ImportError, Imported, Statistics};
 
 /// The number of keys in one page of a scan.
@@ -89,42 +89,16 @@ pub(super) async fn put(args: PutArgs) -> Result<(), Failure> {
         }
     };
     let put = match lease {
-        Some(lease) => put_tied(&clerk, &key, value, expected, LeaseId(lease)).await,
-        None => clerk.put(&key, value, expected).await.map_err(Some),
+        Some(lease) => clerk.put_tied(&key, value, expected, LeaseId(lease)).await,
+        None => clerk.put(&key, value, expected).await.map(Some),
     };
     match put {
-        Ok(new) => print_result(json, &json!({ "key": key, "version": new.0 }), new),
-        Err(Some(error)) => Err(put_failure(&key, version.is_some(), expected, error)),
-        Err(None) => Err(Failure::refused(format!(
+        Ok(Some(new)) => print_result(json, &json!({ "key": key, "version": new.0 }), new),
+        Err(error) => Err(put_failure(&key, version.is_some(), expected, error)),
+        Ok(None) => Err(Failure::refused(format!(
             "there is no lease {}, it has ended, or it has too many keys; nothing was written",
             lease.unwrap_or_default()
         ))),
-    }
-}
-
-/// Writes a value and ties its key to a lease. Returns `Err(None)` if the lease has ended or has
-/// too many keys.
-async fn put_tied(
-    clerk: &Clerk,
-    key: &str,
-    value: Bytes,
-    expected: Version,
-    lease: LeaseId,
-) -> Result<Version, Option<PutError>> {
-    let condition = Condition { key: key.to_owned(), version: expected };
-    let write = store::Write::Put { key: key.to_owned(), value, lease: Some(lease) };
-    let transaction = Transaction { conditions: vec![condition], writes: vec![write] };
-    match clerk.transact(transaction).await {
-        Ok(_) => Ok(expected.next()),
-        Err(TransactError::NoLease | TransactError::TooMany) => Err(None),
-        Err(TransactError::ConditionFailed { current: Version::ABSENT, .. }) => {
-            Err(Some(PutError::NoKey))
-        }
-        Err(TransactError::ConditionFailed { current, .. }) => {
-            Err(Some(PutError::VersionMismatch { current }))
-        }
-        Err(TransactError::Maybe) => Err(Some(PutError::Maybe)),
-        Err(TransactError::Client(error)) => Err(Some(PutError::Client(error))),
     }
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::request::{NoParameters, parameters};
 use super::tags::{Precondition, conditions, precondition};
-use super::write::carry_out;
+use super::write::{carry_out, overwrite};
 use super::{Node, error, key};
 use crate::connect::Consistency;
 use crate::store::{Answer, Command, LeaseId, Query, Response as Outcome, Version, Versioned};
@@ -71,7 +71,7 @@ struct Written {
 pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpError> {
     let key = key::of(request.uri())?;
     let PutParameters { lease } = parameters(request.uri())?;
-    let version = node.condition(request.headers())?;
+    let condition = node.condition(request.headers())?;
     let may_be_duplicate = request.headers().contains_key(IDEMPOTENCY_KEY);
     let read = {
         let (head, body) = request.into_parts();
@@ -79,7 +79,6 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
     };
     let value = read.bytes.clone();
     let lease = lease.map(LeaseId);
-    let command = Command::Set { key: key.clone(), value, version, lease };
     // The response must not carry the entity tag of another client's value. The tag is computed from the
     // key's value after the write. But a request with an idempotency key may be a duplicate, which writes
     // nothing. If another client has deleted and recreated the key since the original write, the key holds
@@ -90,9 +89,16 @@ pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpEr
         false => None,
     };
     let is_own = |now: &Versioned| Some(now.modified) > before && now.value == read.bytes;
-    match carry_out(&node, command).await? {
-        Outcome::Written { version } => {
-            let created = version == Version::ABSENT.next();
+    let outcome = match condition {
+        Some(_) => {
+            let command = Command::Set { key: key.clone(), value, version: condition, lease };
+            carry_out(&node, command).await?
+        }
+        None => overwrite(&node, &key, &value, lease).await?,
+    };
+    let created = matches!(outcome, Outcome::Created { .. }) || condition == Some(Version::ABSENT);
+    match outcome {
+        Outcome::Written { version } | Outcome::Created { version } => {
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
             let tag = node.tag_after_write(key, version, is_own).await;
             let mut response = (status, Json(Written { version: version.0 })).into_response();
@@ -136,6 +142,7 @@ pub(super) async fn delete(node: Node, request: Request) -> Result<StatusCode, H
         | Outcome::ConditionFailed { .. }
         | Outcome::Granted { .. }
         | Outcome::KeptAlive { .. }
+        | Outcome::Created { .. }
         | Outcome::Revoked
         | Outcome::NoLease
         | Outcome::TooMany => Err(error::wrong_kind()),

@@ -71,6 +71,7 @@ pub(super) async fn grant(
         | Outcome::Committed { .. }
         | Outcome::ConditionFailed { .. }
         | Outcome::KeptAlive { .. }
+        | Outcome::Created { .. }
         | Outcome::Revoked
         | Outcome::NoLease => Err(error::wrong_kind()),
     }
@@ -110,6 +111,7 @@ pub(super) async fn keep_alive(
         | Outcome::Committed { .. }
         | Outcome::ConditionFailed { .. }
         | Outcome::Granted { .. }
+        | Outcome::Created { .. }
         | Outcome::Revoked
         | Outcome::TooMany => Err(error::wrong_kind()),
     }
@@ -125,6 +127,7 @@ pub(super) async fn revoke(
         Outcome::Revoked => Ok(StatusCode::NO_CONTENT),
         Outcome::NoLease => Err(error::no_lease(StatusCode::NOT_FOUND)),
         Outcome::Written { .. }
+        | Outcome::Created { .. }
         | Outcome::Deleted { .. }
         | Outcome::VersionMismatch { .. }
         | Outcome::NoKey

@@ -1,7 +1,8 @@
 //! Entity tags, each of which identifies one value of a key forever.
 //!
-//! The tag is normally the version of the key, as in `"3"`. If an earlier value of the key had the
-//! same version, the tag also contains the revision of the last write, as in `"3-17"`.
+//! The tag is normally the version of the key, as in `"3"`. Before version 3 of the state machine, an
+//! earlier value of the key may have had the same version. The tag of such a value also contains the revision of
+//! its write, as in `"3-17"`.
 
 use std::sync::{PoisonError, RwLockReadGuard};
 
@@ -59,7 +60,7 @@ impl Node {
         Ok(if let Ok(Answer::Value(now)) = now { now } else { None })
     }
 
-    fn repeats(&self) -> RwLockReadGuard<'_, Repeats> {
+    pub(super) fn repeats(&self) -> RwLockReadGuard<'_, Repeats> {
         self.repeats.read().unwrap_or_else(PoisonError::into_inner)
     }
 }

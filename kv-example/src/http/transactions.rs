@@ -88,6 +88,7 @@ pub(super) async fn post(
         | Outcome::NoKey
         | Outcome::Granted { .. }
         | Outcome::KeptAlive { .. }
+        | Outcome::Created { .. }
         | Outcome::Revoked => Err(error::wrong_kind()),
     }
 }

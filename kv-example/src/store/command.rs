@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The number of writes to a key since it was created. It is 1 for the first value, and 0 for a key
-/// that does not exist.
+/// Identifies one value of a key. It is 0 for a key that does not exist, grows with each write, and never repeats.
+///
+/// In a store without deletions and recoveries, it counts the writes from 1. Otherwise it skips numbers.
 #[derive(
     Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -25,15 +26,14 @@ impl Version {
     /// the version in the other bits, and no earlier value of the key may have had that version.
     const UNIQUE: u64 = 1 << 62;
 
-    /// Returns the version after the next write.
+    /// Returns the next number. A write may give its key a greater version, which is in its response.
     #[must_use]
     pub fn next(self) -> Version {
         Version(self.0.saturating_add(1))
     }
 
-    /// Returns a condition that holds if the key was last written at `revision`. Unlike a key's version,
-    /// which starts again at 1 after a deletion, a revision never repeats. This condition needs version 2 of
-    /// the state machine.
+    /// Returns a condition that holds if the key was last written at `revision`. This condition needs
+    /// version 2 of the state machine.
     #[must_use]
     pub fn written_at(revision: Revision) -> Version {
         Version(revision.0 | Version::REVISION)
@@ -72,8 +72,8 @@ impl std::fmt::Display for Version {
     }
 }
 
-/// A revision of the whole store: the index of the log entry that changed the store. Unlike the version of a
-/// key, the revision never starts again at 0, so a higher revision is always a later one.
+/// A revision of the whole store: the index of the log entry that changed the store. A higher revision is
+/// always a later one.
 #[derive(
     Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -177,6 +177,15 @@ pub enum Command {
         /// The lease to which the key is tied afterwards, if any.
         lease: Option<LeaseId>,
     },
+    /// Like [`Command::Set`] without a version, but answers [`Response::Created`] if the key did not exist.
+    Overwrite {
+        /// The key.
+        key: String,
+        /// The new value.
+        value: Bytes,
+        /// The lease to which the key is tied afterwards, if any.
+        lease: Option<LeaseId>,
+    },
 }
 
 /// Several writes that are made together if all conditions hold.
@@ -227,9 +236,10 @@ impl Command {
             Command::Put { version, .. } => (Some(*version), &[]),
             Command::Set { version, .. } | Command::Delete { version, .. } => (*version, &[]),
             Command::Transact(transaction) => (None, &transaction.conditions),
-            Command::Grant { .. } | Command::KeepAlive { .. } | Command::Revoke { .. } => {
-                (None, &[])
-            }
+            Command::Overwrite { .. }
+            | Command::Grant { .. }
+            | Command::KeepAlive { .. }
+            | Command::Revoke { .. } => (None, &[]),
         };
         one.into_iter().chain(all.iter().map(|condition| condition.version))
     }
@@ -309,6 +319,11 @@ pub enum Response {
     NoLease,
     /// Nothing was changed: there are too many leases, or too many keys are tied to this lease.
     TooMany,
+    /// [`Command::Overwrite`] has created the key.
+    Created {
+        /// The first version of the key.
+        version: Version,
+    },
 }
 
 /// A query that reads the store.

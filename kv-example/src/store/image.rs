@@ -1,7 +1,7 @@
 //! The format of the store in a snapshot.
 //!
 //! ```text
-//! image = "KVSTORE" format:u8 revision:u64 time:u64 leases:u64 lease* keys:u64 entry* [repeats hidden]
+//! image = "KVSTORE" format:u8 revision:u64 time:u64 leases:u64 lease* keys:u64 entry* [repeats hidden [forgotten]]
 //! lease = id:u64 ttl:u64 ends_at:u64                                  (times in nanoseconds; ids ascending)
 //! entry = key_bytes:u32 value_bytes:u32 version:u64 created:u64 modified:u64 lease:u64 key value
 //!                                                       (lease 0: none; numbers little-endian, keys ascending)
@@ -9,10 +9,11 @@
 //! deletion = hash:u64 revision:u64
 //! hidden = oldest:u64 changes:u64 change*                  (recent changes that `entry` lacks; revisions ascending)
 //! change = revision:u64 key_bytes:u32 key
+//! forgotten = deleted:u64 lost:u64 repeats_ended:u64
 //! ```
 //!
-//! Only format 3 has `repeats` and `hidden`. The store writes format 2 until version 2 of the state
-//! machine is active.
+//! The format is one more than the version of the state machine that is in force. Format 3 adds `repeats` and
+//! `hidden`, and format 4 adds `forgotten`.
 //!
 //! Entries are written and read one at a time, so memory holds only one entry in addition to the
 //! map. The storage layer verifies checksums. This module only checks that the image is consistent.
@@ -26,17 +27,24 @@ use bytes::Bytes;
 use super::leases::Leases;
 use super::recent::HiddenChanges;
 use super::repeats::Repeats;
+use super::versions::Forgotten;
 use super::{Key, LeaseId, Map, Revision, State, Version, Versioned};
 
 const MAGIC: &[u8; 7] = b"KVSTORE";
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 4;
+const FORMAT_OF_VERSION_2: u8 = 3;
 const FORMAT_OF_VERSION_1: u8 = 2;
 
 pub(super) fn write(state: &State, image: &mut dyn Write) -> io::Result<()> {
-    let State { map, leases, revision, time, repeats, hidden } = state;
+    let State { map, leases, revision, time, repeats, hidden, forgotten } = state;
     let mut image = io::BufWriter::new(image);
     image.write_all(MAGIC)?;
-    image.write_all(&[if hidden.is_some() { FORMAT } else { FORMAT_OF_VERSION_1 }])?;
+    let format = match (hidden, forgotten) {
+        (None, _) => FORMAT_OF_VERSION_1,
+        (Some(_), None) => FORMAT_OF_VERSION_2,
+        (Some(_), Some(_)) => FORMAT,
+    };
+    image.write_all(&[format])?;
     for number in [revision.0, nanos(*time), leases.len() as u64] {
         image.write_all(&number.to_le_bytes())?;
     }
@@ -60,11 +68,16 @@ pub(super) fn write(state: &State, image: &mut dyn Write) -> io::Result<()> {
         write_repeats(repeats, &mut image)?;
         write_hidden(hidden, &mut image)?;
     }
+    if let Some(Forgotten { deleted, lost }) = forgotten {
+        for number in [deleted.0, lost.0, repeats.ended.unwrap_or_default().0] {
+            image.write_all(&number.to_le_bytes())?;
+        }
+    }
     image.flush()
 }
 
 fn write_repeats(repeats: &Repeats, image: &mut impl Write) -> io::Result<()> {
-    let Repeats { deletions, overflowed, recovered } = repeats;
+    let Repeats { deletions, overflowed, recovered, ended: _ } = repeats;
     image.write_all(&recovered.0.to_le_bytes())?;
     image.write_all(&overflowed.0.to_le_bytes())?;
     image.write_all(&(deletions.len() as u64).to_le_bytes())?;
@@ -92,23 +105,30 @@ pub(super) fn read(image: &mut dyn Read) -> io::Result<State> {
         return Err(inconsistent("this is not an image of a key/value store"));
     }
     let [format] = array(&mut image)?;
-    if ![FORMAT, FORMAT_OF_VERSION_1].contains(&format) {
+    if !(FORMAT_OF_VERSION_1..=FORMAT).contains(&format) {
         return Err(inconsistent(format!(
-            "the image has format {format}, but this program reads format {FORMAT_OF_VERSION_1} and {FORMAT}: use the version that wrote the image, or a newer one"
+            "the image has format {format}, but this program reads format {FORMAT_OF_VERSION_1} to {FORMAT}: use the version that wrote the image, or a newer one"
         )));
     }
     let revision = Revision(number(&mut image)?);
     let time = Duration::from_nanos(number(&mut image)?);
     let mut leases = read_leases(&mut image)?;
     let map = read_map(&mut image, &mut leases)?;
-    let (repeats, hidden) = match format {
-        FORMAT => (read_repeats(&mut image)?, Some(read_hidden(&mut image, revision)?)),
-        _ => (Repeats::default(), None),
-    };
-    if image.read(&mut [0])? != 0 {
-        return Err(inconsistent(format!("the image goes on after its {} keys", map.len())));
+    let mut state = State { map, leases, revision, time, ..State::default() };
+    if format >= FORMAT_OF_VERSION_2 {
+        state.repeats = read_repeats(&mut image)?;
+        state.hidden = Some(read_hidden(&mut image, revision)?);
     }
-    Ok(State { map, leases, revision, time, repeats, hidden })
+    if format == FORMAT {
+        let deleted = Version(number(&mut image)?);
+        let lost = Version(number(&mut image)?);
+        state.forgotten = Some(Forgotten { deleted, lost });
+        state.repeats.ended = Some(Revision(number(&mut image)?));
+    }
+    if image.read(&mut [0])? != 0 {
+        return Err(inconsistent(format!("the image goes on after its {} keys", state.map.len())));
+    }
+    Ok(state)
 }
 
 fn read_repeats(image: &mut impl Read) -> io::Result<Repeats> {

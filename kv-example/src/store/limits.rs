@@ -189,7 +189,9 @@ impl Limits {
     /// Returns the limit that the command exceeds.
     pub(crate) fn check(&self, command: &Command) -> Result<(), LimitError> {
         match command {
-            Command::Put { key, value, .. } | Command::Set { key, value, .. } => {
+            Command::Put { key, value, .. }
+            | Command::Set { key, value, .. }
+            | Command::Overwrite { key, value, .. } => {
                 self.check_key(key).and(self.check_value(value))
             }
             Command::Delete { key, .. } => self.check_key(key),

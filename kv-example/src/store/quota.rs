@@ -86,7 +86,7 @@ fn may_add_data(command: &Command) -> bool {
         | Command::Set { value, version: Some(version), .. } => {
             !value.is_empty() || *version == Version::ABSENT
         }
-        Command::Set { version: None, .. } => true,
+        Command::Set { version: None, .. } | Command::Overwrite { .. } => true,
         Command::Transact(transaction) => {
             transaction.writes.iter().any(|write| matches!(write, Write::Put { .. }))
         }

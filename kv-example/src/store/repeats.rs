@@ -1,7 +1,7 @@
-//! Records which keys may have had the same version number for two different values.
+//! Records which keys may have had the same version for two values, before version 3 of the state machine.
 //!
-//! An entity tag in HTTP must identify one value of a key forever. The version alone is not enough
-//! in two cases:
+//! An entity tag in HTTP must identify one value of a key forever. For a value from that time, the version
+//! alone is not enough in two cases:
 //!
 //! - A deleted key is created again. Its versions start again at 1.
 //! - The cluster was recovered after the loss of a majority. Later writes reuse the versions of the
@@ -28,11 +28,16 @@ pub(crate) struct Repeats {
     pub(super) overflowed: Revision,
     /// The revision of the first change after a recovery, or 0.
     pub(super) recovered: Revision,
+    /// The revision at which version 3 came into force. The record does not change afterwards.
+    pub(crate) ended: Option<Revision>,
 }
 
 impl Repeats {
     /// Returns whether `value` is the only value that `key` has ever had at version `value.version`.
     pub(crate) fn is_unique(&self, key: &str, value: &Versioned) -> bool {
+        if self.ended.is_some_and(|ended| value.modified >= ended) {
+            return true;
+        }
         self.first_deletion(key).is_none_or(|deletion| value.created < deletion)
             && (self.recovered == Revision(0) || value.modified < self.recovered)
     }

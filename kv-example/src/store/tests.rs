@@ -3,6 +3,7 @@ mod model;
 mod quota;
 mod repeats;
 mod transactions;
+mod versions;
 mod watching;
 
 use std::time::Duration;

@@ -2,11 +2,17 @@
 //! transactions use are checked as a group.
 
 use std::collections::BTreeMap;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
+use raft_sim::Told;
+use raft_sim::checkers::linearizability::Verdict;
 use raft_sim::event::Digest;
-use raft_sim::model::register::{self, VersionedStore};
+use raft_sim::history::History;
+use raft_sim::model::register;
 
+use super::key_model::Model as KeyModel;
+use super::oracle::Oracle;
 use crate::store::{Condition, Response, Transaction, Version, Write};
 
 /// The prefix of the keys that transactions use. The model treats every write to them as a
@@ -58,7 +64,13 @@ pub type Keys = BTreeMap<String, (u64, Digest)>;
 /// The sequential specification of the store. It compares values by their digests.
 #[derive(Debug, Default)]
 pub struct Model {
-    one: VersionedStore<String, Digest>,
+    one: RwLock<KeyModel>,
+}
+
+impl Model {
+    fn one(&self) -> RwLockReadGuard<'_, KeyModel> {
+        self.one.read().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Request {
@@ -91,7 +103,10 @@ impl Reply {
     /// response.
     pub(super) fn of(response: Response) -> Option<Reply> {
         let reply = match response {
-            Response::Written { version: Version(version) } => register::Reply::Written { version },
+            Response::Written { version: Version(version) }
+            | Response::Created { version: Version(version) } => {
+                register::Reply::Written { version }
+            }
             Response::Deleted { version: Version(version) } => register::Reply::Deleted { version },
             Response::VersionMismatch { current: Version(current) } => {
                 register::Reply::VersionMismatch { current }
@@ -135,7 +150,7 @@ impl raft_sim::model::Model for Model {
 
     fn key(&self, input: &Request) -> Option<String> {
         match input {
-            Request::Key(request) => self.one.key(request),
+            Request::Key(request) => self.one().key(request),
             Request::Transact { .. } | Request::ReadTogether => Some(TOGETHER.to_owned()),
             Request::Beside(_) => Some(String::from("beside")),
         }
@@ -154,11 +169,11 @@ impl raft_sim::model::Model for Model {
                     Some(_) => return None,
                 };
                 let key = key_of(request);
-                let after = self.one.step(&state.get(key).cloned(), request, reply)?;
+                let after = self.one().step(&state.get(key).cloned(), request, reply)?;
                 Some(after.map(|found| (key.clone(), found)).into_iter().collect())
             }
             Request::Transact { conditions, writes } => {
-                let (after, reply) = transact(state, conditions, writes);
+                let (after, reply) = transact(&self.one(), state, conditions, writes);
                 output.is_none_or(|output| *output == reply).then_some(after)
             }
             Request::ReadTogether => {
@@ -173,9 +188,9 @@ impl raft_sim::model::Model for Model {
     fn may_change(&self, input: &Request, output: Option<&Reply>) -> bool {
         match (input, output) {
             (Request::Key(request), Some(Reply::Key(reply))) => {
-                self.one.may_change(request, Some(reply))
+                self.one().may_change(request, Some(reply))
             }
-            (Request::Key(request), _) => self.one.may_change(request, None),
+            (Request::Key(request), _) => self.one().may_change(request, None),
             (Request::Transact { .. }, output) => {
                 !matches!(output, Some(Reply::ConditionFailed { .. }))
             }
@@ -193,9 +208,28 @@ impl raft_sim::model::Model for Model {
 
     fn changes_only_at(&self, input: &Request) -> Option<u64> {
         match input {
-            Request::Key(request) => self.one.changes_only_at(request),
+            Request::Key(request) => self.one().changes_only_at(request),
             Request::Transact { .. } | Request::ReadTogether | Request::Beside(_) => None,
         }
+    }
+
+    /// Gives no verdict, but learns from the oracle which writes must skip versions.
+    fn judge_by_log(
+        &self,
+        log: &[(u32, Told<Bytes>)],
+        _: &History<Request, Reply>,
+    ) -> Option<Verdict> {
+        let mut oracle = Oracle::default();
+        for (version, Told { context, command, .. }) in log {
+            oracle.advance(*version, context);
+            if let Some(command) =
+                command.as_ref().and_then(|(bytes, _)| postcard::from_bytes(bytes).ok())
+            {
+                oracle.apply(context, command);
+            }
+        }
+        *self.one.write().unwrap_or_else(PoisonError::into_inner) = KeyModel::of(&oracle.events);
+        None
     }
 
     fn representatives(&self, unknown: &[&Request], told: &[&Reply]) -> Vec<Request> {
@@ -216,7 +250,7 @@ impl raft_sim::model::Model for Model {
                 | Reply::Done => None,
             })
             .collect();
-        self.one.representatives(&of_keys, &told).into_iter().map(Request::Key).collect()
+        self.one().representatives(&of_keys, &told).into_iter().map(Request::Key).collect()
     }
 }
 
@@ -229,6 +263,7 @@ fn key_of(request: &register::Request<String, Digest>) -> &String {
 }
 
 fn transact(
+    one: &KeyModel,
     state: &Keys,
     conditions: &[(String, u64)],
     writes: &[(String, Option<Digest>)],
@@ -244,7 +279,7 @@ fn transact(
     for (key, value) in writes {
         match value {
             Some(value) => {
-                let next = version(&after, key).saturating_add(1);
+                let next = one.version_after(key, version(&after, key), *value);
                 after.insert(key.clone(), (next, *value));
             }
             None => {

@@ -1,12 +1,14 @@
 //! A second, simple implementation of the store's rules. It shows which effects the commands in a
 //! log must have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rsm::Context;
 
+use crate::store::limits::TRANSACTION_PARTS_MAX;
+use crate::store::versions::FOUNDING_MAX;
 use crate::store::{
     Change, Command, Condition, Event, LeaseId, Response, Revision, Transaction, Version,
     Versioned, Write,
@@ -19,6 +21,12 @@ pub(crate) struct Oracle {
     leases: BTreeMap<LeaseId, Lease>,
     /// All events so far.
     pub(crate) events: Vec<Event>,
+    /// The number of events before version 2 of the state machine, once that is in force.
+    unrecorded: Option<usize>,
+    /// The version above which new keys begin, once version 3 is in force.
+    floor: Option<Version>,
+    /// The keys from before version 3 whose next write skips: above the given version, or else above `floor`.
+    skipping: BTreeMap<Arc<str>, Option<Version>>,
 }
 
 #[derive(Debug)]
@@ -28,8 +36,33 @@ struct Lease {
 }
 
 impl Oracle {
-    /// Advances the log time, and returns the leases that have ended by the new time.
-    pub(crate) fn advance(&mut self, context: &Context) -> Vec<LeaseId> {
+    /// Puts a version of the state machine in force.
+    fn activate(&mut self, version: u32, context: &Context) {
+        if version < 2 || self.floor.is_some() {
+            return;
+        }
+        let unrecorded = *self.unrecorded.get_or_insert(self.events.len());
+        if version < 3 {
+            return;
+        }
+        let is_deletion = |event: &&Event| matches!(event.change, Change::Deleted { .. });
+        let deleted = BTreeSet::from_iter(
+            self.events[unrecorded..].iter().filter(is_deletion).map(|event| &event.key),
+        );
+        let has_gap = unrecorded > 0 && context.time > FOUNDING_MAX;
+        let bound = Version(context.index.0 * TRANSACTION_PARTS_MAX as u64);
+        self.floor = Some(if has_gap || !deleted.is_empty() { bound } else { Version::ABSENT });
+        for key in self.keys.keys() {
+            if has_gap || deleted.contains(key) {
+                self.skipping.insert(Arc::clone(key), (!deleted.contains(key)).then_some(bound));
+            }
+        }
+    }
+
+    /// Advances the log time under a version of the state machine, and returns the leases that have ended by the
+    /// new time.
+    pub(crate) fn advance(&mut self, version: u32, context: &Context) -> Vec<LeaseId> {
+        self.activate(version, context);
         let by = |(id, lease): (&LeaseId, &Lease)| {
             (lease.ends_at <= context.time).then_some((lease.ends_at, *id))
         };
@@ -67,6 +100,13 @@ impl Oracle {
                 _ if lease.is_some_and(|lease| !self.leases.contains_key(&lease)) => {
                     Response::NoLease
                 }
+                _ => Response::Written { version: self.put(at, &key, value, lease) },
+            },
+            Command::Overwrite { lease: Some(lease), .. } if !self.leases.contains_key(&lease) => {
+                Response::NoLease
+            }
+            Command::Overwrite { key, value, lease } => match self.version(&key) {
+                Version::ABSENT => Response::Created { version: self.put(at, &key, value, lease) },
                 _ => Response::Written { version: self.put(at, &key, value, lease) },
             },
             Command::Transact(transaction) => self.transact(at, transaction),
@@ -129,7 +169,12 @@ impl Oracle {
         value: bytes::Bytes,
         lease: Option<LeaseId>,
     ) -> Version {
-        let version = self.version(key).next();
+        let floor = self.floor.unwrap_or_default();
+        let version = match (self.skipping.remove(key), self.version(key)) {
+            (_, Version::ABSENT) => floor.next(),
+            (Some(above), _) => above.unwrap_or(floor).next(),
+            (None, current) => current.next(),
+        };
         let created = self.keys.get(key).map_or(at, |versioned| versioned.created);
         let versioned = Versioned { version, value, created, modified: at, lease };
         let key: Arc<str> = Arc::from(key);
@@ -140,6 +185,7 @@ impl Oracle {
 
     fn delete(&mut self, at: Revision, key: &str) {
         if let Some((key, Versioned { version, .. })) = self.keys.remove_entry(key) {
+            self.floor = self.floor.map(|floor| floor.max(version));
             self.events.push(Event { revision: at, key, change: Change::Deleted { version } });
         }
     }

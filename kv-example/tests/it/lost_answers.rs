@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kv_example::clerk::{Clerk, DeleteError, PutError};
+use kv_example::clerk::{Clerk, DeleteError, PutError, TransactError};
 use kv_example::connect::with_deadline;
-use kv_example::store::Version;
+use kv_example::store::{Condition, Transaction, Version, Write};
 use raft_rsm::Client;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, TokioConnector};
@@ -83,8 +83,21 @@ fn delete_without_version_is_made_only_once() {
         let in_session = Clerk::in_session(clerk.client().clone());
         in_session.put("k", VALUE, Version::ABSENT).await.unwrap();
         lossy.answers_to_lose.store(1, Ordering::SeqCst);
-        assert_eq!(in_session.delete("k", None).await.unwrap(), Version(1));
+        assert_eq!(in_session.delete("k", None).await.unwrap(), Version(2));
         in_session.close().await.unwrap();
+    });
+}
+
+#[test]
+fn transaction_without_own_condition_is_made_only_once() {
+    with_lossy_clerk(|clerk, lossy| async move {
+        clerk.put("k", VALUE, Version::ABSENT).await.unwrap();
+        let conditions = vec![Condition { key: "other".to_owned(), version: Version::ABSENT }];
+        let writes = vec![Write::Put { key: "k".to_owned(), value: VALUE, lease: None }];
+        lossy.answers_to_lose.store(1, Ordering::SeqCst);
+        let outcome = clerk.transact(Transaction { conditions, writes }).await;
+        assert_matches!(outcome, Err(TransactError::Client(error)) if error.may_take_effect());
+        assert_eq!(clerk.get("k").await.unwrap().unwrap().version, Version(2));
     });
 }
 

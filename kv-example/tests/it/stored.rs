@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use test_support::http::{ask, get};
-use test_support::{copy_dir, released};
+use test_support::{copy_dir, released, wait_until};
 
 use crate::process::{Cluster, PROGRAM, restore};
 use crate::witness::wait_until_safe;
@@ -141,6 +141,23 @@ fn nodes_open_complete_data_of_each_archived_release() {
         (1..=3).for_each(|id| cluster.restart(id));
         assert_matches_archive(&cluster);
     }
+}
+
+#[test]
+fn released_versions_hold_once_and_do_not_return() {
+    let mut cluster = with_archive(ARCHIVES[3], 3);
+    for id in 1..=3 {
+        copy_dir(&cluster.dir().join(format!("n{id}")), &cluster.data(id));
+        cluster.restart(id);
+    }
+    wait_until("version 3 is in force", || cluster.status().iter().all(|it| it["version"] == 3));
+    let entry = cluster.run(&["get", "once", "--json"]).ok().json();
+    let version = entry["version"].to_string();
+    let conditional = ["put", "once", "new", "--version", &version];
+    assert_eq!(cluster.run(&conditional).ok().text(), "2\n");
+    cluster.run(&["delete", "once"]).ok();
+    cluster.run(&["put", "once", "theirs"]).ok();
+    cluster.run(&conditional).fails(1, &["nothing was written"]);
 }
 
 /// A node ignores a baseline that it cannot read, so a successful start does not show that it was compared.

@@ -45,7 +45,7 @@ fn lease_ends_before_command_of_same_entry() {
     tie(&mut store, 2, 0, "lock", lease);
     let value = Bytes::from_static(b"mine");
     let create = Command::Put { key: "lock".to_owned(), value, version: Version::ABSENT };
-    assert_eq!(apply(&mut store, &context(3, 5), create), written(1));
+    assert_eq!(apply(&mut store, &context(3, 5), create), written(2));
     assert_eq!(store.get("lock").unwrap().lease, None);
 }
 

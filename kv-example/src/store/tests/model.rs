@@ -55,6 +55,9 @@ impl Step {
             0..=1 => Command::Put { key, value, version: Version(self.version.unwrap_or(0)) },
             2 => {
                 let lease = self.key.is_multiple_of(2).then_some(lease);
+                if self.version == Some(3) {
+                    return Command::Overwrite { key, value, lease };
+                }
                 Command::Set { key, value, version: self.version.map(Version), lease }
             }
             3 => Command::Delete { key, version: self.version.map(Version) },
@@ -84,6 +87,8 @@ impl Step {
 #[derive(Default)]
 struct Follower {
     next: Cursor,
+    /// The greatest version of a deleted key.
+    deleted: Version,
     keys: BTreeMap<Arc<str>, Versioned>,
 }
 
@@ -96,12 +101,11 @@ impl Follower {
             match change {
                 Change::Put(versioned) => {
                     let before = self.keys.insert(key, versioned.clone());
-                    assert_eq!(
-                        before.map_or(0, |before| before.version.0) + 1,
-                        versioned.version.0
-                    );
+                    let above = before.map_or(self.deleted, |before| before.version);
+                    assert_eq!(above.next(), versioned.version);
                 }
                 Change::Deleted { version } => {
+                    self.deleted = self.deleted.max(version);
                     assert_eq!(self.keys.remove(&key).map(|before| before.version), Some(version));
                 }
             }
@@ -125,7 +129,7 @@ fn store_replica_and_watch_agree_with_model() {
             if number % (u64::from(snapshot_each) + 1) == 0 {
                 stores[1] = restored(&image_of(&stores[1])).unwrap();
             }
-            oracle.advance(&context);
+            oracle.advance(VERSION, &context);
             let expected = oracle.apply(&context, command.clone());
             for store in &mut stores {
                 assert_eq!(apply(store, &context, command.clone()), expected, "step {number}");

@@ -37,7 +37,7 @@ fn transaction_makes_all_writes_if_conditions_hold() {
     assert_eq!(store.get("a").unwrap().version, Version(2));
     assert_eq!(store.get("b"), None);
     let c = store.get("c").unwrap();
-    assert_eq!((c.version, c.created, c.modified), (Version(1), Revision(7), Revision(7)));
+    assert_eq!((c.version, c.created, c.modified), (Version(2), Revision(7), Revision(7)));
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn transaction_checks_conditions_before_ordered_writes() {
     let writes = vec![put("a", "1"), put("a", "2"), delete("a"), put("a", "3")];
     assert_eq!(transact(&mut store, 1, conditions, writes), committed(1));
     let a = store.get("a").unwrap();
-    assert_eq!((a.version, &a.value[..]), (Version(1), b"3".as_slice()));
+    assert_eq!((a.version, &a.value[..]), (Version(3), b"3".as_slice()));
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn is_ready(store: &Store, prefix: &str, from: Cursor, since: u64) -> bool {
 fn put_at(store: &mut Store, index: u64, key: &str) {
     let version = store.version(key);
     let command = Command::Put { key: key.to_owned(), value: Bytes::from_static(b"v"), version };
-    assert_eq!(apply(store, &context(index, 0), command), written(version.0 + 1));
+    assert_eq!(apply(store, &context(index, 0), command), written(store.version(key).0));
 }
 
 /// Applies a transaction without conditions.

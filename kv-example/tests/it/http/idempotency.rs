@@ -49,11 +49,13 @@ fn write_is_repeated_after_upgrade_of_store() {
         let headers = [(NAME, tag), ("if-match", tag)];
         ask(node, "PUT", "/v1/kv/k", &headers, tag.as_bytes())
     };
-    put(leader(&cluster), "/v1/kv/k", b"v").is(201);
+    let create = |node: &str| ask(node, "PUT", "/v1/kv/k", &[(NAME, "create")], b"v");
+    create(leader(&cluster)).is(201);
     assert_eq!(write(leader(&cluster), "\"1\"").is(200).header("etag"), "\"2\"");
     cluster.options.retain(|option| !old.contains(&option.as_str()));
     cluster.restart(1);
-    wait_until("version 2 is in force", || cluster.status()[0]["version"] == 2);
+    wait_until("version 3 is in force", || cluster.status()[0]["version"] == 3);
+    create(leader(&cluster)).is(201);
     assert_eq!(write(leader(&cluster), "\"1\"").is(200).header("etag"), "\"2\"");
     assert_eq!(write(leader(&cluster), "\"2\"").is(200).header("etag"), "\"3\"");
 }

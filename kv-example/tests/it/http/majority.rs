@@ -29,11 +29,11 @@ fn follower_answers_reads_and_forwards_all_writes() {
 #[test]
 fn write_at_follower_returns_etag_that_matches() {
     let cluster = cluster(2, &[]);
-    wait_until("version 2 is in force", || {
-        cluster.status().iter().all(|status| status["version"] == 2)
+    wait_until("version 3 is in force", || {
+        cluster.status().iter().all(|status| status["version"] == 3)
     });
     let node = cluster.http(3 - cluster.leader());
-    // From the second round on, the key repeats a version, so its tag has the long form.
+    // From the second round on, the new key has another version than 1.
     for _ in 0..10 {
         let created = put(node, "/v1/kv/k", b"v").is(201);
         ask(node, "DELETE", "/v1/kv/k", &[("if-match", created.header("etag"))], b"").is(204);

@@ -181,7 +181,7 @@ impl Scenario {
             let number = if self.has_random_keys { random.index(KEYS) } else { 0 };
             let key = if self.has_random_keys { format!("k{number}") } else { "k".to_owned() };
             let value = format!("{:x}", random.next());
-            // A deletion resets the version of its key. If the scenario has a single key, there are
+            // A deletion makes new keys skip versions. If the scenario has a single key, there are
             // no deletions, because the final version of that key must count all puts.
             if self.in_sessions && self.has_random_keys && random.chance(0.3) {
                 client.delete(&key, believed[number]).await;
