@@ -2,12 +2,17 @@
 //!
 //! Line 1 has the key `0000000001`, and so on. Each key's value is the line without the line feed, but with
 //! the carriage return if there is one. The key `import` holds the manifest: the number of lines, and
-//! whether the last one ends with a line feed. An import marks the manifest as incomplete before it writes
-//! the first line, and marks it as complete at the very end. So an export never returns a partly imported
-//! text, or leftover lines of an earlier, longer text.
+//! whether the last one ends with a line feed.
+//!
+//! **Invariant: the lines that the manifest describes never change.** So an import that replaces a text first
+//! writes its lines to spare keys, such as `import~0000000001`, and switches the manifest to them. It then copies
+//! them to the plain keys, and switches back. Wherever it is interrupted, the store has one whole text.
 
+mod claim;
 mod export;
 mod import;
+#[cfg(all(test, feature = "swarm"))]
+mod interruptions;
 mod lines;
 
 pub(crate) use export::export_entries;
@@ -20,32 +25,71 @@ use serde::{Deserialize, Serialize};
 /// The key of the [`Manifest`].
 pub(crate) const MANIFEST_KEY: &str = "import";
 
+/// The two sets of keys that can hold lines.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Area {
+    Plain,
+    Spare,
+}
+
+impl Area {
+    fn prefix(self) -> &'static str {
+        match self {
+            Area::Plain => "",
+            Area::Spare => "import~",
+        }
+    }
+
+    /// Returns the key of a line. The first line has the number 1.
+    fn key(self, number: u64) -> String {
+        format!("{}{number:0KEY_DIGITS$}", self.prefix())
+    }
+
+    /// Returns the number of the line with this key, or `None` if the key does not belong to a line.
+    fn number(self, key: &str) -> Option<u64> {
+        let key = key.strip_prefix(self.prefix())?;
+        let digits = key.len() == KEY_DIGITS && key.bytes().all(|byte| byte.is_ascii_digit());
+        digits.then(|| key.parse().ok()).flatten()
+    }
+}
+
 /// The number of digits in the key of a line. Ten digits suffice for any text, and the fixed width makes
 /// the keys sort like the line numbers.
 const KEY_DIGITS: usize = 10;
 
 /// Information about the stored text: the value of the key [`MANIFEST_KEY`], as JSON.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     /// The number of lines.
     pub(crate) lines: u64,
     /// Whether the last line ends with a line feed.
     pub(crate) final_line_feed: bool,
-    /// Whether all lines are written.
+    /// Whether the plain keys hold the text.
     pub(crate) complete: bool,
-    /// The highest line number that the store may contain, from this import or an earlier one.
+    /// Whether the spare keys hold the text.
+    #[serde(default)]
+    pub(crate) spare: bool,
+    /// The highest line number that the plain keys may contain, from this import or an earlier one.
     pub(crate) lines_max: u64,
 }
 
 impl Manifest {
+    /// Returns the keys that hold the text, or `None` if no import has been completed.
+    fn area(self) -> Option<Area> {
+        if self.complete { Some(Area::Plain) } else { self.spare.then_some(Area::Spare) }
+    }
+
     fn to_bytes(self) -> bytes::Bytes {
-        let Manifest { lines, final_line_feed, complete, lines_max } = self;
-        let json = serde_json::json!({
+        let Manifest { lines, final_line_feed, complete, spare, lines_max } = self;
+        let mut json = serde_json::json!({
             "lines": lines,
             "final_line_feed": final_line_feed,
             "complete": complete,
             "lines_max": lines_max,
         });
+        if spare {
+            json["spare"] = true.into();
+        }
         bytes::Bytes::from(json.to_string())
     }
 
@@ -54,35 +98,32 @@ impl Manifest {
     }
 }
 
-/// Returns the key of a line. The first line has the number 1.
-#[must_use]
-pub(crate) fn line_key(number: u64) -> String {
-    format!("{number:0KEY_DIGITS$}")
-}
-
-/// Returns the number of the line with this key, or `None` if the key does not belong to a line.
-fn line_number(key: &str) -> Option<u64> {
-    let digits = key.len() == KEY_DIGITS && key.bytes().all(|byte| byte.is_ascii_digit());
-    digits.then(|| key.parse().ok()).flatten()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn line_keys_sort_by_line_number() {
-        assert_eq!(line_key(7), "0000000007");
-        assert!(line_key(9) < line_key(10) && line_key(999_999) < line_key(1_000_000));
-        assert_eq!(line_number("0000000010"), Some(10));
+        assert_eq!(Area::Plain.key(7), "0000000007");
+        assert!(
+            Area::Plain.key(9) < Area::Plain.key(10)
+                && Area::Plain.key(999_999) < Area::Plain.key(1_000_000)
+        );
+        assert_eq!(Area::Plain.number("0000000010"), Some(10));
         for other in ["", "import", "10", "00000000010", "000000001x", "+000000001"] {
-            assert_eq!(line_number(other), None, "{other}");
+            assert_eq!(Area::Plain.number(other), None, "{other}");
         }
     }
 
     #[test]
     fn manifest_round_trips_and_rejects_other_values() {
-        let manifest = Manifest { lines: 3, final_line_feed: true, complete: false, lines_max: 9 };
+        let manifest = Manifest {
+            lines: 3,
+            final_line_feed: true,
+            complete: false,
+            spare: true,
+            lines_max: 9,
+        };
         assert_eq!(Manifest::from_bytes(&manifest.to_bytes()), Some(manifest));
         assert_eq!(Manifest::from_bytes(b"hello"), None);
     }

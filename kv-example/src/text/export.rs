@@ -1,10 +1,10 @@
 //! Exports a text from the store, byte for byte.
 
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
 
 use raft_rsm::ClientError;
 
-use super::{MANIFEST_KEY, Manifest, line_key, line_number};
+use super::{Area, MANIFEST_KEY, Manifest};
 use crate::clerk::Clerk;
 use crate::store::{Version, Versioned};
 
@@ -12,7 +12,13 @@ use crate::store::{Version, Versioned};
 /// number only limits the work that a node does for one answer.
 const PAGE_KEYS: u32 = 4096;
 
-/// Why an export failed. A part of the text may have been written.
+/// How often an export begins, if imports change the text meanwhile. One import changes the manifest three times.
+const TRIES_MAX: usize = 8;
+
+/// A longer text is collected in a temporary file.
+const MEMORY_BYTES_MAX: usize = 256 << 20;
+
+/// Why an export failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ExportError {
@@ -23,7 +29,7 @@ pub(crate) enum ExportError {
     /// wrote.
     #[error("the key {MANIFEST_KEY} holds something that no import wrote")]
     Foreign,
-    /// An import is in progress or was interrupted.
+    /// The first import is in progress or was interrupted.
     #[error(
         "an import of {lines} lines is in progress or was interrupted: wait until it ends, run it again, or import another text"
     )]
@@ -32,15 +38,17 @@ pub(crate) enum ExportError {
         lines: u64,
     },
     /// The key of a line does not exist.
-    #[error("line {line} of {lines} is missing: its key {} was deleted", line_key(*line))]
+    #[error("line {line} of {lines} is missing: its key {key} was deleted")]
     Missing {
+        /// The key of the missing line.
+        key: String,
         /// The number of the missing line.
         line: u64,
         /// The number of lines of the text.
         lines: u64,
     },
-    /// Another import started during the export, so the output may be a mixture of two texts.
-    #[error("another import started during this export: export again when the import has ended")]
+    /// Imports have changed the text during each attempt.
+    #[error("imports keep changing the text: export again when they have ended")]
     Changed,
     /// The output cannot be written.
     #[error("cannot write the text")]
@@ -58,14 +66,28 @@ pub(crate) async fn export(
     clerk: &Clerk,
     out: &mut (dyn Write + Send),
 ) -> Result<u64, ExportError> {
-    let (manifest, version) = manifest(clerk).await?;
-    if !manifest.complete {
-        return Err(ExportError::Incomplete { lines: manifest.lines });
+    for _ in 0..TRIES_MAX {
+        let (manifest, version) = manifest(clerk).await?;
+        let mut text = tempfile::spooled_tempfile(MEMORY_BYTES_MAX);
+        let read =
+            read_lines(clerk, Joiner::new(manifest, &mut io::BufWriter::new(&mut text))?).await;
+        // An import changes the manifest before it changes these lines. So nothing is printed until the manifest
+        // is known to be the same.
+        if self::manifest(clerk).await?.1 == version {
+            read?;
+            text.rewind()?;
+            io::copy(&mut text, out)?;
+            out.flush()?;
+            return Ok(manifest.lines);
+        }
     }
-    let mut joiner = Joiner { manifest, line: 0, out };
-    let mut after = line_key(0);
-    while joiner.line < manifest.lines {
-        let page = clerk.scan("", Some(&after), PAGE_KEYS).await?;
+    Err(ExportError::Changed)
+}
+
+async fn read_lines(clerk: &Clerk, mut joiner: Joiner<'_>) -> Result<(), ExportError> {
+    let mut after = joiner.area.key(0);
+    while joiner.line < joiner.manifest.lines {
+        let page = clerk.scan(joiner.area.prefix(), Some(&after), PAGE_KEYS).await?;
         for (key, versioned) in &page.entries {
             joiner.take(key, versioned)?;
         }
@@ -74,14 +96,7 @@ pub(crate) async fn export(
             Some(_) | None => break,
         }
     }
-    joiner.finish()?;
-    // Every import changes the manifest before it writes its first line. If the manifest still has
-    // the same version, no import has changed a line during this export.
-    let (_, version_now) = self::manifest(clerk).await?;
-    if version_now != version {
-        return Err(ExportError::Changed);
-    }
-    Ok(manifest.lines)
+    joiner.finish()
 }
 
 /// Like [`export`], but reads from `entries`, which must hold all keys of a replica in ascending order.
@@ -92,10 +107,7 @@ pub(crate) fn export_entries<'s>(
 ) -> Result<u64, ExportError> {
     let manifest = manifest.ok_or(ExportError::NoText)?;
     let manifest = Manifest::from_bytes(&manifest.value).ok_or(ExportError::Foreign)?;
-    if !manifest.complete {
-        return Err(ExportError::Incomplete { lines: manifest.lines });
-    }
-    let mut joiner = Joiner { manifest, line: 0, out };
+    let mut joiner = Joiner::new(manifest, out)?;
     for (key, versioned) in entries {
         joiner.take(key.as_ref(), versioned)?;
     }
@@ -112,22 +124,33 @@ async fn manifest(clerk: &Clerk) -> Result<(Manifest, Version), ExportError> {
 /// Joins the lines of a text, which arrive in order.
 struct Joiner<'a> {
     manifest: Manifest,
+    area: Area,
     /// The number of the last line that was written.
     line: u64,
     out: &'a mut (dyn Write + Send),
 }
 
-impl Joiner<'_> {
+impl<'a> Joiner<'a> {
+    fn new(manifest: Manifest, out: &'a mut (dyn Write + Send)) -> Result<Joiner<'a>, ExportError> {
+        let area = manifest.area().ok_or(ExportError::Incomplete { lines: manifest.lines })?;
+        Ok(Joiner { manifest, area, line: 0, out })
+    }
+
+    fn missing(&self) -> ExportError {
+        let line = self.line + 1;
+        ExportError::Missing { key: self.area.key(line), line, lines: self.manifest.lines }
+    }
+
     /// Writes the line that is stored under `key`. Ignores keys that hold no line, and lines after
     /// the end of the text.
     fn take(&mut self, key: &str, versioned: &Versioned) -> Result<(), ExportError> {
         let Manifest { lines, final_line_feed, .. } = self.manifest;
-        let number = match line_number(key) {
+        let number = match self.area.number(key) {
             Some(number) if number > self.line && self.line < lines => number,
             Some(_) | None => return Ok(()),
         };
         if number != self.line + 1 {
-            return Err(ExportError::Missing { line: self.line + 1, lines });
+            return Err(self.missing());
         }
         self.line = number;
         self.out.write_all(&versioned.value)?;
@@ -138,9 +161,8 @@ impl Joiner<'_> {
     }
 
     fn finish(self) -> Result<(), ExportError> {
-        let lines = self.manifest.lines;
-        if self.line < lines {
-            return Err(ExportError::Missing { line: self.line + 1, lines });
+        if self.line < self.manifest.lines {
+            return Err(self.missing());
         }
         self.out.flush()?;
         Ok(())
@@ -154,9 +176,10 @@ mod tests {
     use super::*;
 
     fn joined(lines: u64, final_line_feed: bool, keys: &[&str]) -> Result<String, ExportError> {
-        let manifest = Manifest { lines, final_line_feed, complete: true, lines_max: lines };
+        let manifest =
+            Manifest { lines, final_line_feed, complete: true, spare: false, lines_max: lines };
         let mut out = Vec::new();
-        let mut joiner = Joiner { manifest, line: 0, out: &mut out };
+        let mut joiner = Joiner::new(manifest, &mut out)?;
         for key in keys {
             let value = Bytes::from(key.trim_start_matches('0').to_owned());
             joiner.take(key, &Versioned::first(Version(1), value))?;

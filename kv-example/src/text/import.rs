@@ -1,26 +1,28 @@
 //! Imports a text into the store, with one key per line.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::io::BufRead;
 use std::num::NonZeroUsize;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::stream;
+use futures::stream::FuturesUnordered;
 use raft_rsm::ClientError;
 
-use super::{Lines, LinesError, MANIFEST_KEY, Manifest, Statistics, line_key};
-use crate::clerk::{Clerk, DeleteError, PutError};
-use crate::store::{Version, Versioned};
+use super::claim::{Claim, read_manifest};
+use super::{Area, Lines, LinesError, MANIFEST_KEY, Manifest, Statistics};
+use crate::clerk::Clerk;
+use crate::store::{Version, Write};
 
-/// The maximum number of attempts to write or delete one key. The first write tries to create the key, and
-/// so fails if the key exists. The import then reads the key's version, so a later write fails only if the
-/// key has changed since that read.
-const TRIES_MAX: usize = 8;
-
-/// The number of keys that one request reads in [`Import::inspect`].
+/// The number of keys that one request reads.
 const PAGE_KEYS: u32 = 256;
+
+/// The number of keys that one transaction deletes.
+const DELETED_KEYS_MAX: usize = 100;
+
+/// The highest number that fits into the key of a line.
+const LINE_NUMBER_MAX: u64 = 9_999_999_999;
 
 /// The settings of an import.
 pub struct Import<'a> {
@@ -45,8 +47,8 @@ pub struct Imported {
     pub deleted: u64,
 }
 
-/// Why an import failed. The written lines stay in the store, and the same import can be run again
-/// to continue.
+/// Why an import failed. The store holds either the earlier text or the new one, and the next import deletes
+/// any leftover lines.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
@@ -102,279 +104,313 @@ impl fmt::Display for Place {
     }
 }
 
-enum LineOutcome {
-    Written,
-    Present,
+impl Place {
+    pub(super) fn failed(self) -> impl FnOnce(ClientError) -> ImportError {
+        move |error| ImportError::Client { place: self, error }
+    }
 }
 
-/// The result of comparing a text with the store. The default lets an import check and delete nothing in advance.
+impl ImportError {
+    /// Returns whether the store has refused a write, which therefore has no effect.
+    fn is_refusal(&self) -> bool {
+        matches!(
+            self,
+            ImportError::Client {
+                error: ClientError::NotAdmitted { .. } | ClientError::TooLarge { .. },
+                ..
+            }
+        )
+    }
+}
+
+/// A line with its number.
+type Line = (u64, Bytes);
+
+/// The result of comparing a text with the store.
 #[derive(Default)]
 pub(crate) struct Inspection {
-    /// The longest line of the text, with its number.
-    longest: Option<(u64, Bytes)>,
-    /// The number of lines of an incomplete earlier text before its first missing line. Later keys may be the
-    /// user's own, because the manifest does not record where an import stopped.
-    stored: u64,
-    /// The number of these lines with which the new text begins too.
-    common: u64,
+    /// The version of the manifest, if the stored text equals the new one.
+    same: Option<Version>,
+    /// The numbers of the lines that are stored already, although no import has written them.
+    adopted: BTreeSet<u64>,
 }
 
 /// Reads the stored lines in ascending order, a page at a time.
 struct StoredLines<'a> {
     clerk: &'a Clerk,
-    page: BTreeMap<String, Versioned>,
+    area: Area,
+    page: VecDeque<Line>,
     /// The keys after this one are not read yet. `None` means that the store has no more.
     read_to: Option<String>,
 }
 
-impl StoredLines<'_> {
-    async fn get(&mut self, number: u64) -> Result<Option<&Bytes>, ImportError> {
-        let key = line_key(number);
-        while let Some(after) = self.read_to.take_if(|read_to| *read_to < key) {
-            let failed = |error| ImportError::Client { place: Place::Line(number), error };
-            let page = self.clerk.scan("", Some(&after), PAGE_KEYS).await.map_err(failed)?;
+impl<'a> StoredLines<'a> {
+    fn after(clerk: &'a Clerk, area: Area, number: u64) -> StoredLines<'a> {
+        StoredLines { clerk, area, page: VecDeque::new(), read_to: Some(area.key(number)) }
+    }
+
+    /// Returns the next line, unless its number is above `last`.
+    async fn next_up_to(&mut self, last: u64) -> Result<Option<Line>, ImportError> {
+        while self.page.is_empty()
+            && let Some(after) = self.read_to.take_if(|read_to| *read_to < self.area.key(last))
+        {
+            let page = self.clerk.scan(self.area.prefix(), Some(&after), PAGE_KEYS).await;
+            let page = page.map_err(Place::Manifest.failed())?;
             self.read_to = page.entries.last().filter(|_| page.more).map(|(key, _)| key.clone());
-            self.page = BTreeMap::from_iter(page.entries);
+            let lines = page.entries.into_iter();
+            self.page = lines
+                .filter_map(|(key, line)| Some((self.area.number(&key)?, line.value)))
+                .collect();
         }
-        Ok(self.page.get(&key).map(|current| &current.value))
+        Ok(self.page.pop_front_if(|(number, _)| *number <= last))
+    }
+}
+
+/// The lines that an import writes.
+enum Source<'a, R> {
+    Text(Lines<R>),
+    Spare(StoredLines<'a>),
+}
+
+impl<R: BufRead> Source<'_, R> {
+    /// Returns the next line of a text that must not have more than `expected`.
+    async fn next(&mut self, expected: u64) -> Result<Option<Line>, ImportError> {
+        match self {
+            Source::Spare(stored) => stored.next_up_to(expected).await,
+            Source::Text(lines) => match lines.next().transpose()? {
+                Some((found, _)) if found > expected => {
+                    Err(ImportError::Changed { expected, found })
+                }
+                line => Ok(line),
+            },
+        }
     }
 }
 
 impl Import<'_> {
-    /// Writes the lines of `text`. This must be the text that [`Import::statistics`] describes.
-    ///
-    /// The import tries to create a key for each line. If the key already holds this line, the import
-    /// leaves it alone. If the key holds a different line from an earlier import, the import overwrites it.
-    /// The import can therefore be run again after an error, or with another text.
+    /// Replaces the stored text with `text`. This must be the text that [`Import::statistics`] describes.
     ///
     /// # Errors
-    /// Returns an [`ImportError`]. If the import had begun to write, exports fail until an import succeeds.
+    /// Returns an [`ImportError`].
     pub async fn run(&self, text: impl BufRead) -> Result<Imported, ImportError> {
         self.replace(text, Inspection::default()).await
     }
 
-    /// Compares `text` with the store, and fails if a line would overwrite a key beyond the earlier text.
-    /// Changes nothing.
+    /// Compares `text` with the store. Changes nothing.
     pub(crate) async fn inspect(&self, text: impl BufRead) -> Result<Inspection, ImportError> {
-        let (before, _) = self.manifest().await?;
-        let lines_max = before.map_or(0, |before| before.lines_max);
-        let skipped = before.filter(|before| before.complete).map_or(0, |_| lines_max);
-        let read_to = Some(line_key(skipped));
-        let mut existing = StoredLines { clerk: self.clerk, page: BTreeMap::new(), read_to };
-        let mut found = Inspection::default();
+        let (before, version) = read_manifest(self.clerk).await?;
+        let mut stored = StoredLines::after(self.clerk, Area::Plain, 0);
+        let may_be_same = before == self.manifest_in(Area::Plain, self.statistics.lines);
+        let mut found =
+            Inspection { same: may_be_same.then_some(version), adopted: BTreeSet::new() };
         for (_, line) in (0..self.statistics.lines).zip(Lines::new(text)) {
-            let (number, line) = line?;
-            if let Some(current) = existing.get(number).await? {
-                let is_same = *current == line;
-                if number <= lines_max {
-                    found.stored += u64::from(found.stored + 1 == number);
-                    found.common += u64::from(found.common + 1 == number && is_same);
-                } else if !is_same {
-                    return Err(ImportError::Foreign { key: line_key(number) });
-                }
+            let line = line?;
+            if stored.next_up_to(line.0).await?.as_ref() != Some(&line) {
+                found.same = None;
+            } else if line.0 > before.lines_max {
+                found.adopted.insert(line.0);
             }
-            if found.longest.as_ref().is_none_or(|(_, longest)| line.len() > longest.len()) {
-                found.longest = Some((number, line));
-            }
-        }
-        while found.stored < lines_max && existing.get(found.stored + 1).await?.is_some() {
-            found.stored += 1;
         }
         Ok(found)
     }
 
-    /// Replaces the stored text, if the store admits the longest line.
+    /// Like [`Import::run`], but writes nothing that `inspection` has found in the store.
     pub(crate) async fn replace(
         &self,
         text: impl BufRead,
         inspection: Inspection,
     ) -> Result<Imported, ImportError> {
-        let Statistics { lines, final_line_feed, bytes: _ } = self.statistics;
-        let Inspection { longest, stored, common } = inspection;
-        let (before, version) = self.manifest().await?;
-        let lines_max = before.map_or(0, |before| before.lines_max);
-        let is_incomplete = before.is_some_and(|before| !before.complete);
-        let left = if is_incomplete { self.make_room(common, stored).await? } else { stored };
-        if let Some((number, line)) = longest {
-            let failed = |error| ImportError::Client { place: Place::Line(number), error };
-            self.probe(&line_key(number), line).await.map_err(failed)?;
-        }
-        let incomplete =
-            Manifest { lines, final_line_feed, complete: false, lines_max: lines_max.max(lines) };
-        let version = self.put_manifest(incomplete, version).await?;
-        // The new lines may need the room of the incomplete text.
-        let was_full = left < stored;
-        self.delete_lines(if was_full { common } else { lines }, left).await?;
-        let imported = self.write_lines(text, lines_max).await?;
-        let deleted =
-            stored.saturating_sub(lines) + self.delete_lines(lines.max(stored), lines_max).await?;
-        let complete = Manifest { complete: true, lines_max: lines, ..incomplete };
-        self.put_manifest(complete, version).await?;
-        Ok(Imported { deleted, ..imported })
-    }
-
-    /// Shortens an incomplete text of `stored` lines while the store is full, but keeps its first `common`
-    /// lines. Returns the number of lines that are left.
-    ///
-    /// A full store refuses to change the manifest, and does not show whether it would admit a long line. So
-    /// this must come first, although the import may still be refused.
-    async fn make_room(&self, common: u64, stored: u64) -> Result<u64, ImportError> {
-        let mut left = stored;
-        while left > common && self.is_full().await? {
-            let step = (stored - left).clamp(1, left - common);
-            self.delete_lines(left - step, left).await?;
-            left -= step;
-        }
-        Ok(left)
-    }
-
-    /// Checks that the store admits a write. The write has no effect, because no key reaches its version.
-    async fn probe(&self, key: &str, value: Bytes) -> Result<(), ClientError> {
-        match self.clerk.put(key, value, Version(u64::MAX)).await {
-            Err(PutError::Client(error)) => Err(error),
-            Ok(_) | Err(PutError::VersionMismatch { .. } | PutError::NoKey | PutError::Maybe) => {
-                Ok(())
-            }
-        }
-    }
-
-    /// Returns whether the store has reached its quota, the only limit that refuses a value of one byte.
-    async fn is_full(&self) -> Result<bool, ImportError> {
-        match self.probe(MANIFEST_KEY, Bytes::from_static(b"?")).await {
-            Ok(()) => Ok(false),
-            Err(ClientError::NotAdmitted { .. }) => Ok(true),
-            Err(error) => Err(ImportError::Client { place: Place::Manifest, error }),
-        }
-    }
-
-    async fn manifest(&self) -> Result<(Option<Manifest>, Version), ImportError> {
-        let Some(current) = self.get(MANIFEST_KEY, Place::Manifest).await? else {
-            return Ok((None, Version::ABSENT));
+        let mut claim = Claim::take(self.clerk).await?;
+        let outcome = self.replace_under(&mut claim, text, &inspection).await;
+        // After any other error, the cluster does not answer, or the leftovers belong to the next import.
+        let is_decided = |error: &ImportError| {
+            error.is_refusal()
+                || !matches!(error, ImportError::Client { .. } | ImportError::Contended { .. })
         };
-        let manifest = Manifest::from_bytes(&current.value)
-            .ok_or_else(|| ImportError::Foreign { key: MANIFEST_KEY.to_owned() })?;
-        Ok((Some(manifest), current.version))
+        if outcome.as_ref().err().is_none_or(is_decided) {
+            let cleaned = self.clean_up(&mut claim, &inspection).await;
+            claim.release().await;
+            return outcome.and_then(|imported| cleaned.map(|()| imported));
+        }
+        outcome
     }
 
-    async fn put_manifest(
+    async fn replace_under(
         &self,
-        manifest: Manifest,
-        version: Version,
-    ) -> Result<Version, ImportError> {
-        let contended = || ImportError::Contended { key: MANIFEST_KEY.to_owned() };
-        match self.clerk.put(MANIFEST_KEY, manifest.to_bytes(), version).await {
-            Ok(version) => Ok(version),
-            Err(PutError::VersionMismatch { .. } | PutError::NoKey) => Err(contended()),
-            Err(PutError::Maybe) => {
-                // An earlier transmission of this put may have succeeded. The key then holds the
-                // manifest of this import.
-                let current = self.get(MANIFEST_KEY, Place::Manifest).await?;
-                current
-                    .filter(|current| {
-                        current.version == version.next() && current.value == manifest.to_bytes()
-                    })
-                    .map(|current| current.version)
-                    .ok_or_else(contended)
+        claim: &mut Claim<'_>,
+        text: impl BufRead,
+        inspection: &Inspection,
+    ) -> Result<Imported, ImportError> {
+        let lines = self.statistics.lines;
+        let before = claim.manifest;
+        if inspection.same == Some(claim.manifest_version) {
+            return Ok(Imported { present: lines, ..Imported::default() });
+        }
+        let mut beyond = StoredLines::after(self.clerk, Area::Plain, before.lines_max);
+        while let Some((number, _)) = beyond.next_up_to(lines).await? {
+            if !inspection.adopted.contains(&number) {
+                return Err(ImportError::Foreign { key: Area::Plain.key(number) });
             }
-            Err(PutError::Client(error)) => {
-                Err(ImportError::Client { place: Place::Manifest, error })
+        }
+        let lines_max = before.lines_max.max(lines);
+        let begun = match before.area() {
+            Some(Area::Plain) => before,
+            Some(Area::Spare) => Manifest { lines_max, ..before },
+            None => Manifest { lines, lines_max, ..before },
+        };
+        match claim.set(begun).await {
+            // The leftovers of an interrupted import may have filled the store.
+            Err(error) if error.is_refusal() => {
+                self.delete_leftovers(claim, inspection).await?;
+                claim.set(begun).await?;
             }
+            set => set?,
+        }
+        let mut source = Source::Text(Lines::new(text));
+        if before.area() != Some(Area::Plain) {
+            return self.switch_to(Area::Plain, claim, &mut source).await;
+        }
+        let imported = self.switch_to(Area::Spare, claim, &mut source).await?;
+        source = Source::Spare(StoredLines::after(self.clerk, Area::Spare, 0));
+        match self.switch_to(Area::Plain, claim, &mut source).await {
+            // The store has no room for two copies of the new text, so it stays in the spare keys.
+            Err(error) if error.is_refusal() => Ok(imported),
+            copied => copied,
         }
     }
 
-    async fn write_lines(
+    /// Writes all lines to `area`, which must not hold the current text, and then lets the manifest point to them.
+    async fn switch_to(
         &self,
-        text: impl BufRead,
-        replaceable_max: u64,
+        area: Area,
+        claim: &mut Claim<'_>,
+        source: &mut Source<'_, impl BufRead>,
     ) -> Result<Imported, ImportError> {
         let expected = self.statistics.lines;
-        let mut imported = Imported::default();
-        let mut outcomes = stream::iter(Lines::new(text))
-            .map(|line| async {
-                let (number, line) = line?;
-                if number > expected {
-                    return Err(ImportError::Changed { expected, found: number });
-                }
-                self.write_line(number, line, number <= replaceable_max).await
-            })
-            .buffer_unordered(self.window.get());
-        while let Some(outcome) = outcomes.next().await {
-            match outcome? {
-                LineOutcome::Written => imported.written += 1,
-                LineOutcome::Present => imported.present += 1,
-            }
-            (self.progress)(imported.written + imported.present);
-        }
+        let deleted = self.delete_after(area, expected, claim, &BTreeSet::new()).await?;
+        let imported = self.write_lines(area, claim, source).await?;
         let found = imported.written + imported.present;
         if found != expected {
             return Err(ImportError::Changed { expected, found });
         }
-        Ok(imported)
+        let lines_max = match area {
+            Area::Plain => expected,
+            Area::Spare => expected.max(claim.manifest.lines_max),
+        };
+        claim.set(self.manifest_in(area, lines_max)).await?;
+        Ok(Imported { deleted, ..imported })
     }
 
-    /// Writes `line` to its key. `replaceable` says whether an earlier import may have written the
-    /// key. Only in that case does this function replace a different value.
-    async fn write_line(
+    fn manifest_in(&self, area: Area, lines_max: u64) -> Manifest {
+        let Statistics { lines, final_line_feed, bytes: _ } = self.statistics;
+        Manifest {
+            lines,
+            final_line_feed,
+            complete: area == Area::Plain,
+            spare: area == Area::Spare,
+            lines_max,
+        }
+    }
+
+    /// Writes the lines that `area` lacks.
+    async fn write_lines(
         &self,
-        number: u64,
-        line: Bytes,
-        replaceable: bool,
-    ) -> Result<LineOutcome, ImportError> {
-        let key = line_key(number);
-        let mut version = Version::ABSENT;
-        for _ in 0..TRIES_MAX {
-            match self.clerk.put(&key, line.clone(), version).await {
-                Ok(_) => return Ok(LineOutcome::Written),
-                Err(PutError::Client(error)) => {
-                    return Err(ImportError::Client { place: Place::Line(number), error });
+        area: Area,
+        claim: &Claim<'_>,
+        source: &mut Source<'_, impl BufRead>,
+    ) -> Result<Imported, ImportError> {
+        let mut stored = StoredLines::after(self.clerk, area, 0);
+        let mut in_flight = FuturesUnordered::new();
+        let mut imported = Imported::default();
+        let mut has_more = true;
+        let outcome = async {
+            loop {
+                if has_more && in_flight.len() < self.window.get() {
+                    let Some(line) = source.next(self.statistics.lines).await? else {
+                        has_more = false;
+                        continue;
+                    };
+                    if stored.next_up_to(line.0).await?.as_ref() == Some(&line) {
+                        imported.present += 1;
+                    } else {
+                        let put = Write::Put { key: area.key(line.0), value: line.1, lease: None };
+                        in_flight.push(claim.write(vec![put], Place::Line(line.0)));
+                    }
+                } else if in_flight.next().await.transpose()?.is_some() {
+                    imported.written += 1;
+                } else {
+                    return Ok(imported);
                 }
-                Err(PutError::VersionMismatch { .. } | PutError::NoKey | PutError::Maybe) => {}
+                if matches!(source, Source::Text(_)) {
+                    (self.progress)(imported.written + imported.present);
+                }
             }
-            version = match self.get(&key, Place::Line(number)).await? {
-                Some(current) if current.value == line => return Ok(LineOutcome::Present),
-                Some(_) if !replaceable => return Err(ImportError::Foreign { key }),
-                Some(current) => current.version,
-                None => Version::ABSENT,
-            };
         }
-        Err(ImportError::Contended { key })
+        .await;
+        // After an error, the writes in flight must end, or their lines could arrive after the clean-up.
+        while in_flight.next().await.is_some() {}
+        outcome
     }
 
-    /// Deletes the leftover lines of an earlier import: those with numbers above `lines`, up to
-    /// `lines_max`. Returns how many of them existed.
-    async fn delete_lines(&self, lines: u64, lines_max: u64) -> Result<u64, ImportError> {
-        let mut outcomes = stream::iter(lines + 1..=lines_max)
-            .map(|number| self.delete_line(number))
-            .buffer_unordered(self.window.get());
+    /// Deletes the leftovers, and gives up their plain keys, so that no later import deletes the user's values there.
+    async fn clean_up(
+        &self,
+        claim: &mut Claim<'_>,
+        inspection: &Inspection,
+    ) -> Result<(), ImportError> {
+        self.delete_leftovers(claim, inspection).await?;
+        if claim.manifest.complete || claim.manifest.lines_max == 0 {
+            return Ok(());
+        }
+        match claim.set(Manifest { lines_max: 0, ..claim.manifest }).await {
+            Err(error) if error.is_refusal() => Ok(()),
+            set => set,
+        }
+    }
+
+    /// Deletes all lines that do not belong to the current text.
+    async fn delete_leftovers(
+        &self,
+        claim: &Claim<'_>,
+        inspection: &Inspection,
+    ) -> Result<(), ImportError> {
+        if claim.manifest.area() != Some(Area::Spare) {
+            self.delete_after(Area::Spare, 0, claim, &BTreeSet::new()).await?;
+        }
+        if claim.manifest.area() != Some(Area::Plain) {
+            self.delete_after(Area::Plain, 0, claim, &inspection.adopted).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the lines of `area` with numbers above `last_kept`, except `adopted`. Returns how many there were.
+    async fn delete_after(
+        &self,
+        area: Area,
+        last_kept: u64,
+        claim: &Claim<'_>,
+        adopted: &BTreeSet<u64>,
+    ) -> Result<u64, ImportError> {
+        let last = match area {
+            Area::Plain => claim.manifest.lines_max,
+            Area::Spare => LINE_NUMBER_MAX,
+        };
+        let mut stored = StoredLines::after(self.clerk, area, last_kept);
         let mut deleted = 0;
-        while let Some(outcome) = outcomes.next().await {
-            deleted += outcome?;
-        }
-        Ok(deleted)
-    }
-
-    /// Deletes a line, and returns 1 if it existed. If the answer is lost, the deletion is
-    /// repeated. This is safe, because only imports write the keys of lines.
-    async fn delete_line(&self, number: u64) -> Result<u64, ImportError> {
-        let key = line_key(number);
-        let mut tries = 1;
         loop {
-            match self.clerk.delete(&key, None).await {
-                Ok(_) | Err(DeleteError::Maybe) => return Ok(1),
-                Err(DeleteError::NoKey | DeleteError::VersionMismatch { .. }) => {
-                    return Ok(u64::from(tries > 1));
-                }
-                Err(DeleteError::Client(error)) if error.may_take_effect() && tries < TRIES_MAX => {
-                    tries += 1;
-                }
-                Err(DeleteError::Client(error)) => {
-                    return Err(ImportError::Client { place: Place::Line(number), error });
-                }
+            let mut writes = Vec::new();
+            while writes.len() < DELETED_KEYS_MAX
+                && let Some((number, _)) = stored.next_up_to(last).await?
+            {
+                writes.extend(
+                    (!adopted.contains(&number)).then(|| Write::Delete { key: area.key(number) }),
+                );
             }
+            if writes.is_empty() {
+                return Ok(deleted);
+            }
+            deleted += writes.len() as u64;
+            claim.write(writes, Place::Manifest).await?;
         }
-    }
-
-    async fn get(&self, key: &str, place: Place) -> Result<Option<Versioned>, ImportError> {
-        self.clerk.get(key).await.map_err(|error| ImportError::Client { place, error })
     }
 }

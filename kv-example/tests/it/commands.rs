@@ -38,6 +38,18 @@ fn commands_write_read_list_and_delete_keys() {
 }
 
 #[test]
+fn version_of_deleted_value_matches_no_later_one() {
+    let cluster = start_cluster(1, &[]);
+    let print = |args: &[&str]| cluster.run(args).ok().text().to_owned();
+    assert_eq!(print(&["put", "k", "mine"]), "1\n");
+    print(&["delete", "k"]);
+    assert_eq!(print(&["put", "k", "theirs"]), "2\n");
+    cluster.run(&["put", "k", "late", "--version", "1"]).fails(1, &["version 2"]);
+    cluster.run(&["txn", "--if", "k=1", "--put", "k=late"]).fails(1, &["version 2"]);
+    cluster.run(&["delete", "k", "--version", "1"]).fails(1, &["version 2"]);
+}
+
+#[test]
 fn txn_writes_all_keys_or_none() {
     let cluster = start_cluster(1, &[]);
     let print = |args: &[&str]| cluster.run(args).ok().text().to_owned();
@@ -77,20 +89,18 @@ fn lease_end_deletes_keys_and_watch_reports_it() {
     wait_until("a put within its lease", || {
         let brief = print(&["lease", "grant", "--ttl", "1"]);
         let put = cluster.run(&["put", "worker/2", "dying", "--lease", brief.trim_end()]);
-        put.code == Some(0)
+        put.code == Some(0) && put.text() == "2\n"
     });
     // The command returns after the fourth event, the deletion of `worker/2` at the end of its
     // lease. The lease must end although there are no more writes.
     let watched = print(&["watch", "--prefix", "worker/", "--from", "1", "--count", "4"]);
     let lines: Vec<Vec<&str>> =
         watched.lines().map(|line| line.split('\t').skip(1).collect()).collect();
-    let put = |key, value| vec!["put", key, "1", value];
-    let deleted = |key| vec!["delete", key, "1"];
     let expected = [
-        put("worker/1", "alive"),
-        deleted("worker/1"),
-        put("worker/2", "dying"),
-        deleted("worker/2"),
+        vec!["put", "worker/1", "1", "alive"],
+        vec!["delete", "worker/1", "1"],
+        vec!["put", "worker/2", "2", "dying"],
+        vec!["delete", "worker/2", "2"],
     ];
     assert_eq!(lines, expected, "{watched}");
     let json = print(&["watch", "--from", "1", "--count", "1", "--json"]);
@@ -154,15 +164,15 @@ fn export_returns_imported_bytes() {
 fn export_refuses_missing_lines_and_partial_import() {
     let cluster = start_cluster(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
     let path = &cluster.path("text");
+    fs::write(path, "line\n".repeat(20)).unwrap();
+    cluster.run(&["import", path]).fails(1, &[path, "store is full"]);
+    cluster.run(&["export"]).fails(1, &["import of 20 lines", "run it again"]);
     fs::write(path, "one\ntwo\nthree\n").unwrap();
     cluster.run(&["import", path]).ok();
     cluster.run(&["delete", "0000000002"]).ok();
     cluster.run(&["export"]).fails(1, &["line 2 of 3", "0000000002"]);
     fs::write(path, format!("one\n{}\n", "x".repeat(101))).unwrap();
     cluster.run(&["import", path]).fails(1, &[path, "line 2", "101 bytes", "100"]);
-    fs::write(path, "line\n".repeat(20)).unwrap();
-    cluster.run(&["import", path]).fails(1, &[path, "store is full"]);
-    cluster.run(&["export"]).fails(1, &["import of 20 lines", "run it again"]);
     fs::write(path, format!("one\n{}\n", "x".repeat(100))).unwrap();
     cluster.run(&["import", path]).ok();
     assert_eq!(cluster.run(&["export"]).ok().stdout, fs::read(path).unwrap());
@@ -183,6 +193,8 @@ fn refused_import_keeps_the_earlier_text() {
     import(&cluster, "earlier\n").ok();
     is_refused(&"x".repeat(1001), "line 1");
     is_refused(&format!("a\n{}\nb\n", "x".repeat(1001)), "line 2");
+    is_refused(&"a\n".repeat(20), "store is full");
+    assert_eq!(cluster.run(&["scan"]).ok().text().lines().count(), 2, "lines are left over");
     cluster.run(&["put", "0000000003", "mine"]).ok();
     is_refused("a\nb\nc\n", "no import wrote");
     cluster.run(&["put", "large", &"x".repeat(1000)]).ok();
@@ -202,19 +214,25 @@ fn import_replaces_a_text_that_has_filled_the_quota() {
 }
 
 #[test]
-fn refused_import_keeps_progress_and_keys_beyond_it() {
+fn refused_import_gives_up_the_keys_of_its_lines() {
     let cluster = start_cluster(1, &["--value-bytes-max", "100", "--quota-bytes", "2000"]);
-    let text = "a\n".repeat(30);
-    import(&cluster, &text).fails(1, &["store is full"]);
-    cluster.run(&["delete", "0000000009"]).ok();
+    import(&cluster, &"a\n".repeat(30)).fails(1, &["store is full"]);
+    assert_eq!(cluster.run(&["scan", "0"]).ok().text(), "");
     cluster.run(&["put", "0000000025", "mine"]).ok();
-    let line = || cluster.run(&["get", "0000000007", "--json"]).ok().json();
-    let before = line();
-    import(&cluster, &text).fails(1, &["line 1:", "store is full"]);
     import(&cluster, &"x".repeat(101)).fails(1, &["101 bytes"]);
-    assert_eq!(line(), before);
     import(&cluster, &"b\n".repeat(20)).fails(1, &["store is full"]);
+    import(&cluster, "c\n").ok();
     assert!(cluster.run(&["get", "0000000025"]).ok().text().contains("mine"));
+}
+
+#[test]
+fn import_succeeds_without_room_for_a_second_copy() {
+    let cluster = start_cluster(1, &["--quota-bytes", "2000"]);
+    for text in ["a\n", &"b\n".repeat(5), "c\n"] {
+        import(&cluster, text).ok();
+        assert_eq!(cluster.run(&["export"]).ok().text(), text);
+        assert_eq!(cluster.run(&["scan"]).ok().text().lines().count(), text.lines().count() + 1);
+    }
 }
 
 #[test]
