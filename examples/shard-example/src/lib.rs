@@ -22,7 +22,7 @@ pub use self::store::Store;
 
 /// Lets a host run the groups of the store.
 pub fn add_machines(host: HostOptions) -> HostOptions {
-    host.machine(|_| controller::Controller::default()).machine(|_| shards::Shards::default())
+    host.coordinator(|_| controller::Controller::default()).machine(|_| shards::Shards::default())
 }
 
 /// Why an operation has failed.

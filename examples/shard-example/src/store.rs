@@ -93,12 +93,16 @@ impl Store {
             let command = Command::Move { shard, number, step };
             Ok(self.group(group).propose_until_answered(&command).await.map(drop)?)
         };
+        // A repeated `Publish` changes nothing. But it shows a running backup that the shard moves on to another
+        // group, whose copy may be older or newer.
+        let announce = || self.change(Change::Publish(number - 1));
         let source = match source {
             None => return send(target, Step::Install(Chunk::default())).await,
             Some(source) if source == target => return Ok(()),
             Some(source) => source,
         };
         send(source, Step::Freeze).await?;
+        announce().await?;
         let mut from = None;
         while let Reply::Chunk(chunk) =
             self.group(source).query(&Query::Export { shard, number, from }).await?
@@ -106,6 +110,7 @@ impl Store {
             from = chunk.next.clone();
             send(target, Step::Install(chunk)).await?;
             if from.is_none() {
+                announce().await?;
                 return send(source, Step::Delete).await;
             }
         }

@@ -104,6 +104,14 @@ pub struct HostStatus {
     /// The evidence for the findings about this host.
     #[doc(hidden)]
     pub details: Details,
+    /// The names of the state machines that are [coordinators](super::HostOptions::coordinator).
+    #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "unless_ended")]
+    pub coordinators: Vec<String>,
+}
+
+/// Reads the last field of a message, which a host leaves out if it is empty.
+fn unless_ended<'de, D: serde::Deserializer<'de>>(message: D) -> Result<Vec<String>, D::Error> {
+    Ok(Vec::deserialize(message).unwrap_or_default())
 }
 
 /// The result of the latest scan. The mutex is held throughout a scan, so concurrent callers share the
@@ -190,6 +198,7 @@ impl HostStatus {
                 addresses: parts.routes.addresses(),
                 concerns: count.concerns,
             },
+            coordinators: parts.coordinators.iter().map(|name| (*name).to_owned()).collect(),
         }
     }
 

@@ -7,10 +7,12 @@
 //! | `list` | lists the groups |
 //! | `changes` | creates, moves, repairs and destroys groups |
 //! | `backup`, `restore` | copy groups out of the hosts, and back |
+//! | `coordinators` | notices data that moves between groups during a backup |
 //! | `progress` | runs a change of many groups, and reports on it |
 
 mod backup;
 mod changes;
+mod coordinators;
 mod list;
 mod progress;
 mod restore;

@@ -120,6 +120,14 @@ impl BackupSet {
         found.and_then(|it| it.group).is_some_and(|it| it.cluster == cluster && it.id == id)
     }
 
+    /// Deletes the copies that this run or an interrupted one has made.
+    pub(crate) fn discard(&self, cluster: ClusterId) -> Result<(), Failure> {
+        let mut copies = self.folders().into_iter().filter(|id| self.has(cluster, *id));
+        copies
+            .try_for_each(|id| std::fs::remove_dir_all(self.folder(id)))
+            .map_err(|error| self.failed(&error))
+    }
+
     pub(crate) fn complete(
         &self,
         groups: &[GroupId],

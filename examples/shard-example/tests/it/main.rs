@@ -14,7 +14,7 @@ use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
 use raft_sim::hosts::{Counts, Setup, World, run_seeds};
 use shard_example::{Clerk, Store, add_machines};
-use test_support::{Ran, ServiceCluster, TestDir};
+use test_support::{Process, Ran, ServiceCluster, TestDir, wait_until};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shard-example");
 const KEYS: usize = 8;
@@ -104,6 +104,57 @@ fn store_finds_groups_that_were_restored_under_new_ids() {
     ["join 12 --on 1", "join 11 --on 1", "leave 1"].into_iter().for_each(|line| drop(run(line)));
     assert_eq!(run("status"), "group 11: 32 shards\ngroup 12: 32 shards\n");
     (0..KEYS).for_each(|key| assert_eq!(run(&format!("get {key}")), format!("value{key}\n")));
+}
+
+/// Returns a store whose groups 1 and 2 both have keys.
+fn store_of_two_groups() -> ServiceCluster {
+    let host = single_host();
+    ["init --on 1", "join 1 --on 1", "join 2 --on 1"]
+        .into_iter()
+        .for_each(|line| drop(run(&host, line).ok()));
+    (0..KEYS).for_each(|key| drop(run(&host, &format!("put {key} value{key}")).ok()));
+    host
+}
+
+#[track_caller]
+fn assert_restores_all_keys(backup: &str) {
+    let mut host = hosts(PROGRAM, 1);
+    host.test_dir().create_data(1);
+    host.restart_with(1, &["--cluster-id", "0000000000000002"]);
+    host.run(&["group", "restore", "--all", "--from", backup]).ok();
+    run(&host, "join 9 --on 1").ok();
+    (0..KEYS).for_each(|key| {
+        assert_eq!(run(&host, &format!("get {key}")).ok().text(), format!("value{key}\n"))
+    });
+}
+
+#[test]
+fn backup_that_continues_after_a_move_restores_all_keys() {
+    let host = store_of_two_groups();
+    run(&host, "group backup --all --to all").ok();
+    // An interrupted backup lacks these.
+    std::fs::remove_file(host.path("all/groups")).unwrap();
+    std::fs::remove_dir_all(host.path("all/1")).unwrap();
+    run(&host, "leave 2").ok();
+    run(&host, "join 3 --on 1").ok();
+    run(&host, "group backup --all --to all").ok();
+    assert_restores_all_keys(&host.path("all"));
+}
+
+#[test]
+fn backup_during_moves_fails_or_restores_all_keys() {
+    let host = store_of_two_groups();
+    let mut join = Process::start(&mut host.command(&["join", "3", "--on", "1"]));
+    wait_until("shards move", || {
+        run(&host, "status").ok().text().contains("moving") || !join.runs()
+    });
+    let backup = run(&host, "group backup --all --to all");
+    join.end().ok();
+    if backup.code != Some(0) {
+        assert!(backup.stderr.contains("group 0 has coordinated a move"), "{backup:?}");
+        run(&host, "group backup --all --to all").ok();
+    }
+    assert_restores_all_keys(&host.path("all"));
 }
 
 /// An answer, which says that the value of `key` had `bytes` bytes, and ended with `end`.

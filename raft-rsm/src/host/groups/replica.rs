@@ -50,6 +50,7 @@ pub(crate) struct Parts {
     pub(crate) routes: Arc<Routes>,
     pub(crate) hosts: Arc<Hosts>,
     pub(crate) machines: BTreeMap<&'static str, Factory>,
+    pub(crate) coordinators: Vec<&'static str>,
     pub(crate) commands: Commands,
     pub(crate) options: GroupOptions,
     /// The problems of `options` that the host has warned of.

@@ -127,6 +127,7 @@ fn host_status() -> HostStatus {
         in_contact: vec![NodeId(31)],
         hangs: true,
         details: details(),
+        coordinators: Vec::new(),
     }
 }
 
