@@ -217,8 +217,8 @@ impl Recovery {
     ///
     /// The state machine must not see an index that was already used by the lost nodes, or by a cluster that
     /// was restored earlier. So [`crate::Context::index`] jumps ahead to the number of microseconds since
-    /// 1970 ([`Runtime::wall_time`]). If the clock is not set, or that number is not above the current index,
-    /// the index jumps ahead by at least 2^32 instead.
+    /// 1970 ([`Runtime::wall_time`]). If that number is not above the current index, the index jumps ahead by
+    /// at least 2^32 instead.
     ///
     /// The other `members` become learners. Start them with empty data directories, and make them
     /// voters later. Usually, `members` contains only this node.
@@ -227,8 +227,8 @@ impl Recovery {
     /// another recovery. In both cases, run the recovery again.
     ///
     /// # Errors
-    /// [`StorageError::Refused`] if the node is not among `members`. In that case, nothing has changed. After
-    /// any other error, run the recovery again.
+    /// [`StorageError::Refused`] if the node is not among `members`, or the clock is not set. In that case,
+    /// nothing has changed. After any other error, run the recovery again.
     pub async fn begin_cluster(self, members: &Cluster) -> Result<Recovered, StorageError> {
         let node = self.identity().node;
         self.begin_cluster_as(node, members).await
@@ -247,6 +247,8 @@ impl Recovery {
             let problem = format!("its node {node} is not among the members {members}");
             return Err(StorageError::refused(&self.dir.path, problem));
         }
+        skip::clock_micros(self.runtime.as_ref())
+            .map_err(|problem| StorageError::refused(&self.dir.path, problem))?;
         let members = members.clone();
         let runtime = Arc::clone(&self.runtime);
         let path = self.dir.path.clone();

@@ -12,7 +12,7 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Inspection, Recovery, StorageError};
 use raft_rsm::{Begin, Cluster, ClusterId, Context, Raft, ServeOptions, StateMachine};
-use test_cluster::{InlineRuntime, patient, snapshots_of};
+use test_cluster::{InlineRuntime, assert_fails, patient, snapshots_of};
 
 use crate::fakes::Hooked;
 
@@ -264,11 +264,24 @@ fn tokens_grow_if_only_a_database_has_the_skip() {
 }
 
 #[test]
-fn recovery_with_wrong_clock_skips_2_to_the_32() {
+fn recovery_with_unset_clock_is_refused_and_changes_nothing() {
+    let folder = Folder::new();
+    let identity = || Inspection::of(&folder.at("data")).unwrap().identity;
+    let before = identity();
+    for seconds in [60, TODAY * 9] {
+        assert_fails(recover(&folder.at("data"), 1, seconds), "set the clock");
+    }
+    assert_eq!(identity(), before);
+    let node = start(&folder.at("data"), 1, Begin::Again, Tokens::default());
+    assert!(token(&node) < 1 << 32);
+    block_on(node.shutdown());
+}
+
+#[test]
+fn recovery_with_clock_behind_the_index_skips_2_to_the_32() {
     let folder = Folder::new();
     let mut last = 0;
-    for (seconds, is_right) in [(60, false), (TODAY * 9, false), (TODAY, true), (TODAY - 1, false)]
-    {
+    for (seconds, is_right) in [(TODAY, true), (TODAY - 1, false), (TODAY - 1, false)] {
         recover(&folder.at("data"), 1, seconds).unwrap();
         let token = run(&folder.at("data"), 1, Begin::Again, false);
         assert!(is_right || (token - last) >> 32 == 1, "{seconds}: {token} after {last}");

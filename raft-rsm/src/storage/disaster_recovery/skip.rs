@@ -26,6 +26,16 @@ const PLAUSIBLE_MICROS: Range<u64> = 1 << 50..1 << 53;
 
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
+/// Returns the microseconds since 1970, or the reason why a recovery cannot use this clock.
+pub(super) fn clock_micros(runtime: &dyn Runtime) -> Result<u64, &'static str> {
+    let since_1970 = runtime.wall_time().duration_since(UNIX_EPOCH).ok();
+    let micros = since_1970.and_then(|time| u64::try_from(time.as_micros()).ok());
+    micros.filter(|micros| PLAUSIBLE_MICROS.contains(micros)).ok_or(
+        "the date of this machine is not between 2005 and 2255, but the new cluster's revisions and fencing \
+         tokens continue at that date; set the clock, and try again",
+    )
+}
+
 /// Returns the payload that makes the new cluster skip indexes. `at` is the log index of the entry that will
 /// hold the payload. `skipped` is how many indexes earlier recoveries have skipped, if known ([`so_far`]).
 /// `used` is the highest index of the entries that a restore has left out, which may include a recovery.
@@ -35,15 +45,13 @@ pub(super) fn payload(
     used: Option<u64>,
     runtime: &dyn Runtime,
 ) -> Draft {
-    let since_1970 = runtime.wall_time().duration_since(UNIX_EPOCH).ok();
-    let micros = since_1970.and_then(|time| u64::try_from(time.as_micros()).ok());
-    let to = micros.filter(|micros| PLAUSIBLE_MICROS.contains(micros)).unwrap_or(0);
+    let to = clock_micros(runtime).unwrap_or(0);
     let index = at.0.saturating_add(skipped.unwrap_or(0));
     let highest = used.map_or(index, |used| used.max(index));
     if to <= highest {
         tracing::warn!(
-            "the clock of this machine is not set, or is behind that of an earlier recovery; indexes \
-             may repeat those of another cluster that was restored from the same data"
+            "the clock of this machine is behind that of an earlier recovery; indexes may repeat \
+             those of another cluster that was restored from the same data"
         );
         // The skip has a random part, so that two clusters that are restored from the same data are unlikely
         // to continue at the same index.
