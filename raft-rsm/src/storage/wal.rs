@@ -340,8 +340,10 @@ impl Wal {
 
     fn begin_spare_if_due(&self, writer: &Writer) {
         let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = self.env.options;
+        let is_half_full = writer.last.end >= self.padded_segment_bytes() / 2
+            || writer.last.packed_bytes() >= segment_bytes / 2;
         if writer.has_background_work
-            && writer.last.end >= segment_bytes / 2
+            && is_half_full
             && writer.appended.are_short(preallocate_bytes)
         {
             self.spare.begin(&self.env, &self.reader.dir);

@@ -29,7 +29,7 @@ impl Runtime for GrowingDisk {
     }
 
     fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-        self.0.set_capacity_bytes(Some(self.0.used_bytes() + 37));
+        self.0.set_capacity_bytes(Some(self.0.used_bytes() + 499));
         Box::pin(async {})
     }
 
@@ -145,6 +145,6 @@ fn zeroes_are_written_only_while_records_are_short() {
         (disk.counters().written_bytes - before) / 64_000
     };
     let mixed = percent_written(&[3900, 61_000]);
-    let short = percent_written(&[7900]);
+    let short = percent_written(&[7000]);
     assert!(mixed < 115 && short > 200, "{mixed} % and {short} %");
 }

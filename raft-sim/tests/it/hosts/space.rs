@@ -90,9 +90,9 @@ fn leaders_of_one_host_share_its_room() {
         for id in groups {
             world.patient_client().place(*id, &[ONE]).await.unwrap();
         }
-        world.disks[&ONE].set_capacity_bytes(Some(world.disks[&ONE].used_bytes() + 40_000));
+        world.disks[&ONE].set_capacity_bytes(Some(world.disks[&ONE].used_bytes() + 330_000));
         world.sleep(5 * SECOND).await;
-        assert!((1..5).contains(&accepted(world, groups, 9000).await));
+        assert!((1..5).contains(&accepted(world, groups, 60_000).await));
     });
 }
 

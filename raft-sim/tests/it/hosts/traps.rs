@@ -269,8 +269,8 @@ fn slow_start_of_many_replicas_delays_no_beat() {
 #[test]
 fn freeing_segments_does_not_fill_a_small_disk() {
     with_groups(3, 20, async |world, groups| {
-        // The commands alone take more than this.
-        world.disks.values().for_each(|disk| disk.set_capacity_bytes(Some(112 * 1024)));
+        // The records of the commands alone take more than this.
+        world.disks.values().for_each(|disk| disk.set_capacity_bytes(Some(768 * 1024)));
         world.sleep(SECOND).await;
         let began = world.now();
         write(world, &groups[..2], 250).await;
