@@ -286,6 +286,11 @@ impl Disk {
         self.lock().destroys_sectors = destroys;
     }
 
+    /// Lets one disk in three destroy sectors. The others keep more combinations of unsynced changes.
+    pub(crate) fn draw_destroyed_sectors(&self, random: &mut Random) {
+        self.set_destroys_sectors(random.index(3) == 0);
+    }
+
     /// Returns the total length of all files that have a name or are open, in bytes.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {

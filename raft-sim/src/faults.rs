@@ -20,7 +20,8 @@ pub struct Faults {
     /// Processes are killed at any point of their work and started again, one at a time or all at
     /// once.
     pub kills: bool,
-    /// Machines lose power. Each unsynced write then survives, is lost, or survives in part.
+    /// Machines lose power. Each unsynced write then survives, is lost, or survives in part. Some disks also
+    /// destroy the sector that they are writing.
     pub power_losses: bool,
     /// Processes are paused for a while. When they resume, their view of time and of the cluster is
     /// outdated.

@@ -161,6 +161,8 @@ impl World {
         story: impl FnOnce(Arc<World>) -> F,
     ) -> Result<Counts, String> {
         let world = Arc::new(World::new(setup, add_machines));
+        let mut random = Random::new(world.setup.seed).fork("destroyed sectors");
+        world.disks.values().for_each(|disk| disk.draw_destroyed_sectors(&mut random));
         let result = world.drive(story(Arc::clone(&world)).boxed());
         if let Err(problem) = &result {
             world.watch.end_timeline(problem);

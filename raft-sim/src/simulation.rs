@@ -292,6 +292,12 @@ impl Settings {
         checkers.retain(|checker| is_watching(checker.name()));
         let trace = self.trace.clone();
         let run = Run::new(plan, checkers, program, self.trace, self.timeline);
+        if self.bounds.faults.power_losses {
+            let mut random = Random::new(plan.seed).fork("destroyed sectors");
+            for id in run.cluster.ids() {
+                run.cluster.disk(id).draw_destroyed_sectors(&mut random);
+            }
+        }
         // A run has restores only if all checkers are on. Otherwise the run could continue after an unnoticed
         // violation, and its data would be no valid reference for a restored cluster.
         let restores = (checkers::NAMES.iter().all(|name| is_watching(name)))
