@@ -75,18 +75,22 @@ impl Router {
         let mut route = Route::new(&self.options);
         let mut seen = self.rounds.ended.load(Ordering::Relaxed);
         let mut refused_since = None;
-        let mut reason = None;
+        let mut error = None;
         loop {
             let Err(tally) = self.shared_round(&mut seen, ends_at).await else { return Ok(()) };
             self.check_runtime().await?;
             let now = self.runtime.now();
             // If the deadline has cut this round short, its answers are incomplete. So the client keeps the
             // error text of the previous round, if there was one.
-            if now < ends_at || reason.is_none() {
+            if now < ends_at || error.is_none() {
                 let problem = tally.problem(None);
                 lock(&self.cache).note_if_tls_refusal(None, &problem);
                 lock(&self.cache).last_failure = Some(problem.clone());
-                reason = Some(problem);
+                // Callers wait out `Unavailable`, and a subscription would do so for ever.
+                error = Some(match tally.is_replaced() {
+                    true => ClientError::Refused { reason: problem },
+                    false => ClientError::Unavailable { reason: problem },
+                });
             }
             refused_since = tally.needs_operator().then(|| refused_since.unwrap_or(now));
             if refused_since.is_some_and(|since| now.saturating_sub(since) >= REFUSED_FOR_MAX) {
@@ -98,7 +102,7 @@ impl Router {
                 break;
             }
         }
-        Err(ClientError::Unavailable { reason: reason.unwrap_or_default() })
+        Err(error.unwrap_or(ClientError::Unavailable { reason: String::new() }))
     }
 
     /// Asks the listed nodes once for their ids and for the members.

@@ -233,11 +233,13 @@ fn single_node_only_warns_of_a_replay_that_differs() {
 #[test]
 fn restore_removes_a_baseline_that_was_left_behind() {
     let mut site = Supervisor::new(1).site;
-    site.raftctl("backup --to copy --json").json();
     let left = site.dir().join("emptied/.baseline");
     std::fs::create_dir(site.path("emptied")).unwrap();
     eventually("a baseline", || std::fs::copy(site.path("node1/.baseline"), &left).ok());
     site.kill(1);
+    // The backup gets no shapes, which would replace the file.
+    std::fs::remove_file(site.path("node1/.baseline")).unwrap();
+    site.raftctl("backup --data node1 --to copy --json").json();
     site.raftctl(&format!("restore --from copy --data emptied --members {} --json", site.members))
         .json();
     assert!(!left.exists());

@@ -33,7 +33,7 @@ fn only_the_right_program_passes_the_trial_of_a_backup() {
     assert!(tried.to_string().contains("this data has no baseline"));
     site.raftctl(trial).fails(2, "the service's own program");
     let mut stateless = site.own_program("trials::stateless_main", trial);
-    let failed = stateless.fails(2, "cannot restore it: entry").json();
+    let failed = stateless.fails(2, "is committed but cannot be read").json();
     assert!(failed["restore_error"].is_string() && failed["damage"].is_null(), "{failed}");
 
     let host = |options| site.own_program("hosts::host_main", &format!("{trial}{options}"));

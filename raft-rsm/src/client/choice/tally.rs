@@ -103,11 +103,13 @@ impl Tally {
     /// Returns whether further rounds will probably fail too, until an operator corrects the addresses or
     /// the certificates.
     pub(super) fn needs_operator(&self) -> bool {
-        let has_conflict = match self.own {
-            Some(own) => self.majority().is_some_and(|most| most != own),
-            None => self.clusters().len() > 1,
-        };
-        has_conflict || self.is_majority(self.failures(Obstacle::Denied))
+        let is_ambiguous = self.own.is_none() && self.clusters().len() > 1;
+        is_ambiguous || self.is_replaced() || self.is_majority(self.failures(Obstacle::Denied))
+    }
+
+    /// Returns whether most addresses belong to another cluster than the one that the client has chosen.
+    pub(super) fn is_replaced(&self) -> bool {
+        self.own.zip(self.majority()).is_some_and(|(own, most)| own != most)
     }
 
     /// If an address belongs to another cluster than a second address or the client, returns a text that lists

@@ -290,7 +290,9 @@ fn client_stays_with_its_members_despite_outdated_list() {
 
 #[test]
 fn no_handle_of_a_client_moves_to_another_cluster() {
-    for replacement in [[FOREIGN; 3], [At::Refusing, FOREIGN, At::Silent]] {
+    for (replacement, is_final) in
+        [([FOREIGN; 3], true), ([At::Refusing, FOREIGN, At::Silent], false)]
+    {
         let (world, client) = World::new(&[OWN; 3]);
         let session = client.session();
         world.run(session.propose(&())).unwrap();
@@ -298,6 +300,7 @@ fn no_handle_of_a_client_moves_to_another_cluster() {
         lock(&world.0).served.clear();
         world.run(session.propose(&())).unwrap_err();
         let update = world.run(client.subscribe(&()).next()).unwrap();
+        assert_eq!(update.as_ref().unwrap_err().ends_stream(), is_final);
         let errors = [
             world.run(session.propose(&())).unwrap_err(),
             world.run(client.clone().propose(&())).unwrap_err(),
