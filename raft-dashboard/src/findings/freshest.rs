@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_rsm::{Incarnation, Role, Status};
+use raft_rsm::{Incarnation, Role, Status, Symptom};
 
 use super::Answers;
 
@@ -31,7 +31,9 @@ pub(super) fn foundings(statuses: &Answers) -> Vec<Vec<&Status>> {
     for status in statuses.values().flatten() {
         let named = status.configuration.members().into_iter().filter_map(|m| m.incarnation);
         let mut known: BTreeSet<_> = named.filter(|named| *named != Incarnation::NOBODY).collect();
-        if known.is_empty() {
+        // A node with the wrong program has never taken part, so it knows only itself.
+        let is_barred = status.waits_for.iter().any(|it| Symptom::OtherProgram.is_in(it));
+        if known.is_empty() || is_barred {
             continue;
         }
         known.insert(status.incarnation);
