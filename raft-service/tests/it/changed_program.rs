@@ -219,15 +219,17 @@ fn accepts_one_change(mut cluster: Supervisor) {
 }
 
 #[test]
-fn single_node_only_warns_of_a_replay_that_differs() {
+fn single_node_refuses_a_replay_that_differs() {
     let mut cluster = Supervisor::new(1);
     assert_eq!(block_on(cluster.client.session().propose(&-1)), Ok(-1));
-    cluster.wait_for_trial(1, 0);
+    cluster.wait_for_trial(1, 2);
+    // This value has expired.
     cluster.deploy(1, true, " --accept-change 1");
-    cluster.supervise_until("the warning", |it| {
-        let (code, stderr) = it.check();
-        code == 0 && stderr.contains("other responses in its replay")
+    cluster.supervise_until("a refusal", |it| {
+        it.nodes[0].errors.iter().any(|it| it.contains(REFUSAL))
     });
+    cluster.deploy(1, false, "");
+    cluster.wait_for_total(-1);
 }
 
 #[test]
