@@ -27,6 +27,10 @@ impl Upgrade {
         let old = released::program("kv-example");
         let mut cluster = Cluster::new(&old, 3, &[&OPTIONS, options].concat()).init();
         PROGRAM.clone_into(&mut cluster.program);
+        // The keys of version 1 may skip versions at the upgrade, which the clients would take for a repeated write.
+        wait_until("version 2 is in force", || {
+            cluster.status().iter().all(|it| it["version"] == 2)
+        });
         let load = Load::start(&cluster.members, clients);
         let mut upgrade = Upgrade { old, cluster, load, keys: 0 };
         upgrade.use_both_clients();
@@ -145,7 +149,9 @@ fn upgrade_with_a_witness_and_return_lose_no_write() {
     let old = released::program("kv-example");
     let spawn = |cluster: &mut Cluster, id, program: &str| {
         program.clone_into(&mut cluster.program);
-        cluster.spawn_auto(id, if id == WITNESS { &["--witness"] } else { &[] });
+        let role: &[&str] = if id == WITNESS { &["--witness"] } else { &[] };
+        let hold: &[&str] = if program == PROGRAM { &HOLD } else { &[] };
+        cluster.spawn_auto(id, &[role, hold].concat());
     };
     let mut cluster = Cluster::new(&old, 3, &OPTIONS);
     (1..=3).for_each(|id| spawn(&mut cluster, id, &old));
