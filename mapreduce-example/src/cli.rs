@@ -151,7 +151,7 @@ struct JobArgs {
     /// The folder for the results, a path or URL. It must be empty or missing
     #[arg(long, value_name = "FOLDER")]
     output: String,
-    /// Delete the contents of the output folder first
+    /// First delete the files of an earlier job in the output folder
     #[arg(long)]
     force: bool,
     /// The number of reduce tasks, and of result files

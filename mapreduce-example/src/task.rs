@@ -119,12 +119,6 @@ impl Split {
         }
     }
 
-    /// Removes the stamps from the URLs.
-    pub(crate) fn remove_stamps(&mut self) {
-        let urls = self.input.split_inclusive(WHOLE).map(|url| Stamp::split_off(url).0);
-        self.input = urls.collect();
-    }
-
     /// Adds a whole file to a split of whole files.
     pub(crate) fn add_file(&mut self, url: &str, bytes: u64) {
         self.input += url;
@@ -264,18 +258,6 @@ impl fmt::Display for AttemptId {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn removal_of_stamps_keeps_all_files() {
-        for (stamped, plain) in [
-            ("file:///~9-f/../a", "file:///a"),
-            ("file:///~9-f/../a#s3://b/~1-2/../c#", "file:///a#s3://b/c#"),
-        ] {
-            let mut split = Split { input: stamped.to_owned(), offset: 0, len: 9 };
-            split.remove_stamps();
-            assert_eq!(split.input, plain);
-        }
-    }
 
     #[test]
     fn stamp_is_hidden_except_in_replicated_text() {

@@ -47,12 +47,14 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
     let name = output;
     let output = stores.locate(&name).map_err(Failure::environment)?;
     let contents = data::contents(&stores, output.url()).map_err(Failure::environment)?;
+    let is_foreign = matches!(contents, Contents::Foreign(_));
     let advice = advice_for(contents);
     let is_to_be_cleared = advice.is_some();
-    if let Some(advice) = advice.filter(|_| !force) {
-        return Err(Failure::environment(format!(
-            "the output folder {name} is not empty: {advice}"
-        )));
+    let advice = advice.unwrap_or_default();
+    let not_empty =
+        || Failure::environment(format!("the output folder {name} is not empty: {advice}"));
+    if is_to_be_cleared && !force {
+        return Err(not_empty());
     }
     // A job with more than `maps_max` map tasks is refused below. Pass this limit to `stamped_splits`, so
     // that it does not read a huge file to compute stamps (checksums of the inputs) for such a job.
@@ -75,10 +77,6 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
         token: token(),
     };
     registry.prepare(&mut spec, &stores).map_err(Failure::environment)?;
-    let is_too_large_with_stamps = limits::bytes(&spec) > limits::SPEC_BYTES_MAX;
-    if is_too_large_with_stamps {
-        spec.inputs.iter_mut().for_each(Split::remove_stamps);
-    }
     // `limits::check` also refuses an oversized specification, but the advice in its error text does not help
     // a job with many small files. That text cannot be improved: it is part of a response, which must be
     // identical on all replicas, even across releases. So give the better advice here.
@@ -96,11 +94,8 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
         let why = format!("the input {input} is in the output folder {name}");
         return Err(Failure::environment(why));
     }
-    if is_too_large_with_stamps {
-        tracing::warn!(
-            "the list of inputs has no room for their checksums, so the job may not notice \
-             a changed input; do not change the inputs until the job has ended"
-        );
+    if is_foreign {
+        return Err(not_empty());
     }
     Ok(Prepared { spec, is_to_be_cleared })
 }

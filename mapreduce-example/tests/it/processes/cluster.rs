@@ -185,12 +185,12 @@ fn workers_exit_only_after_output_is_final() {
         folder.assert_has_results(&expected);
     }
     let another = Folder::of_the_book(1, 1);
-    let old = Path::new(&another.output()).join("old");
-    std::fs::create_dir(another.output()).unwrap();
+    let old = Path::new(&another.output()).join("_mapreduce/old");
+    std::fs::create_dir_all(old.parent().unwrap()).unwrap();
     std::fs::write(&old, "results").unwrap();
     cluster.submit(&another, &["--force"]).fails_last(1, &["no more jobs", "open"]);
     assert!(old.exists(), "old results were deleted for a refused job");
-    std::fs::remove_file(&old).unwrap();
+    std::fs::remove_dir_all(old.parent().unwrap()).unwrap();
     cluster.submit(&another, &[]).fails_last(1, &["no more jobs", "open"]);
     cluster.run(&["open"]).ok();
     let worker = cluster.worker("1");

@@ -95,7 +95,7 @@ fn run_prints_json_report() {
 }
 
 #[test]
-fn run_clears_output_folder_only_with_force() {
+fn run_clears_only_files_of_a_job_and_only_with_force() {
     let folder = Folder::of_the_book(1, 1);
     let output = folder.output();
     std::fs::create_dir(&output).unwrap();
@@ -103,10 +103,12 @@ fn run_clears_output_folder_only_with_force() {
     let refused = folder.run("word-count", &[]);
     assert!(!refused.stderr.contains("--force"), "{refused:?}");
     refused.fails_last(2, &[&output, "not empty", "\"old\"", "new folder"]);
-    assert!(std::fs::exists(format!("{output}/old")).unwrap());
+    folder.run("word-count", &["--force"]).fails_last(2, &["\"old\"", "new folder"]);
+    std::fs::create_dir(format!("{output}/_mapreduce")).unwrap();
+    std::fs::rename(format!("{output}/old"), format!("{output}/part-99999")).unwrap();
     folder.run("word-count", &["--force"]).ok();
     folder.assert_is_done("word-count", &[]);
-    assert!(!std::fs::exists(format!("{output}/old")).unwrap());
+    assert!(!std::fs::exists(format!("{output}/part-99999")).unwrap());
     folder.run("word-count", &[]).fails_last(2, &[&output, "results of a job", "--force"]);
 }
 
@@ -145,8 +147,8 @@ fn rejected_run_deletes_no_inputs_or_results() {
         run(&args).fails_last(2, &["0.txt is in the output folder", &output]);
         assert!(folder.input(0).exists() && folder.input(1).exists());
     }
-    let old = format!("{}/old", folder.output());
-    std::fs::create_dir(folder.output()).unwrap();
+    let old = format!("{}/_mapreduce/old", folder.output());
+    std::fs::create_dir_all(format!("{}/_mapreduce", folder.output())).unwrap();
     std::fs::write(&old, "old").unwrap();
     // Each option is valid by itself, but 95,000 map tasks and 10,000 reduce tasks together exceed
     // the limit.
