@@ -253,15 +253,18 @@ impl Log {
     fn record(&mut self, record: &[u8]) {
         const HEADER_BYTES: usize = 32;
         const HARD_STATE: u8 = 4;
+        const HARD_STATE_BYTES: usize = 33;
         const ENTRY_HEADER_BYTES: usize = 4 + 24;
         if !record.starts_with(b"rec\x01") {
             return;
         }
         let meta = &record[HEADER_BYTES..HEADER_BYTES + u32_at(record, 12)];
-        // If the record contains a hard state and no snapshot, the fields of the hard state have
-        // fixed positions.
-        if meta[0] == HARD_STATE && meta[17] == 1 {
-            self.votes.insert((u64_at(meta, 1), u64_at(meta, 18), u64_at(meta, 26)));
+        // The hard state is the last part of the metadata.
+        if meta[0] & HARD_STATE != 0 {
+            let state = &meta[meta.len() - HARD_STATE_BYTES..];
+            if state[16] == 1 {
+                self.votes.insert((u64_at(state, 0), u64_at(state, 17), u64_at(state, 25)));
+            }
         }
         let mut entries = &record[HEADER_BYTES + meta.len()..HEADER_BYTES + u32_at(record, 8)];
         while !entries.is_empty() {

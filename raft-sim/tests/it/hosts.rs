@@ -14,6 +14,16 @@ use std::process::Command;
 
 use raft_sim::hosts::{Setup, run_groups, run_seeds};
 
+/// Returns whether `event` happens in a run of `seed`. That depends on the exact order of events, so the run is varied
+/// with each of these numbers of further groups.
+fn happens(seed: u64, mut crowds: std::ops::Range<u64>, event: &str) -> bool {
+    crowds.any(|crowd| {
+        let mut setup = Setup::draw(seed);
+        setup.crowd = crowd;
+        run_groups(setup, |_| ()).unwrap().contains_key(event)
+    })
+}
+
 #[test]
 fn groups_survive_the_first_seeds() {
     for seed in 0..test_support::quick_or_full(1, 4) {
@@ -22,16 +32,10 @@ fn groups_survive_the_first_seeds() {
 }
 
 /// In this run, a host with `verify_start` restarts during an overload, just after another host has lost its disk.
-/// That depends on the exact order of events, so the test varies the run with a few further groups.
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn overloaded_group_recovers_once_the_operator_ends_a_verification() {
-    let ends_a_verification = |crowd| {
-        let mut setup = Setup::draw(17_004_897);
-        setup.crowd = crowd;
-        run_groups(setup, |_| ()).unwrap().contains_key("verifications that the operator ends")
-    };
-    assert!((1..8).any(ends_a_verification));
+    assert!(happens(17_004_897, 1..8, "verifications that the operator ends"));
 }
 
 /// In this run, the target of an abandoned move loses its directory, and then a voter loses its disk.
@@ -63,15 +67,13 @@ fn wiped_host_succeeds_a_departing_leader_in_time() {
 /// the other founders start. A second host then loses data before the first election.
 #[test]
 fn hosts_report_a_new_group_that_has_lost_two_founders() {
-    let counts = run_groups(Setup::draw(22_001_496), |_| ()).unwrap();
-    assert!(counts.contains_key("groups that lose their majority during their creation"));
+    assert!(happens(22_001_496, 8..16, "groups that lose their majority during their creation"));
 }
 
 /// In this run, the operator drains a host just after the disk of the only target has been full.
 #[test]
 fn drain_succeeds_just_after_a_full_disk() {
-    let counts = run_groups(Setup::draw(17_002_376), |_| ()).unwrap();
-    assert!(counts.contains_key("drains just after a full disk"));
+    assert!(happens(17_002_376, 1..8, "drains just after a full disk"));
 }
 
 /// In this run, the subscriptions take longer after each batch than a client's command may wait.

@@ -29,7 +29,7 @@ impl Runtime for GrowingDisk {
     }
 
     fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-        self.0.set_capacity_bytes(Some(self.0.used_bytes() + 499));
+        self.0.set_capacity_bytes(Some(self.0.used_bytes() + 1001));
         Box::pin(async {})
     }
 
@@ -63,8 +63,10 @@ fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> 
     disk.set_full(is_full);
     disk.cut_within_work(changes, Crash::PowerLost);
 
-    let entry =
-        |index| Entry::command(EntryId::new(Term(1), LogIndex(index)), format!("command {index}"));
+    // On a full disk, the commands must outgrow the reserve.
+    let width = if is_full { 3000 } else { 0 };
+    let command = |index| format!("command {index:width$}");
+    let entry = |index| Entry::command(EntryId::new(Term(1), LogIndex(index)), command(index));
     let entries: Vec<Entry> = (1..).take(WRITES).map(entry).collect();
     let spare = || disk.read_file(Path::new(SPARE)).map(|file| file.len());
     let mut spares = Vec::new();
@@ -106,7 +108,7 @@ fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> 
 
 #[test]
 fn writes_that_wait_for_room_survive_each_crash() {
-    for segment_bytes in [1, 600] {
+    for segment_bytes in [1, 20_000] {
         let disk = (0..).find_map(|changes| crash_after(changes, segment_bytes, true)).unwrap();
         assert!(disk.counters().full > WRITES as u64);
     }
