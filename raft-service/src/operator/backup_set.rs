@@ -120,9 +120,9 @@ impl BackupSet {
         found.and_then(|it| it.group).is_some_and(|it| it.cluster == cluster && it.id == id)
     }
 
-    /// Deletes the copies that this run or an interrupted one has made.
-    pub(crate) fn discard(&self, cluster: ClusterId) -> Result<(), Failure> {
-        let mut copies = self.folders().into_iter().filter(|id| self.has(cluster, *id));
+    /// Deletes the copies of `groups` that this run or an interrupted one has made.
+    pub(crate) fn discard(&self, cluster: ClusterId, groups: &[GroupId]) -> Result<(), Failure> {
+        let mut copies = groups.iter().copied().filter(|id| self.has(cluster, *id));
         copies
             .try_for_each(|id| std::fs::remove_dir_all(self.folder(id)))
             .map_err(|error| self.failed(&error))

@@ -151,7 +151,7 @@ fn backup_during_moves_fails_or_restores_all_keys() {
     let backup = run(&host, "group backup --all --to all");
     join.end().ok();
     if backup.code != Some(0) {
-        assert!(backup.stderr.contains("group 0 has coordinated a move"), "{backup:?}");
+        assert!(backup.stderr.contains("group 0, which coordinates moves"), "{backup:?}");
         run(&host, "group backup --all --to all").ok();
     }
     assert_restores_all_keys(&host.path("all"));
