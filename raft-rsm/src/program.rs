@@ -7,17 +7,19 @@ use raft_core::{LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::Quoted;
+use crate::user_types::shape::CommandShapes;
 
 /// Begins the reason for which a node waits while a peer has another program.
 pub(crate) const RIGHT_PROGRAM: &str = "the right program on each node: ";
 
-/// A witness has neither a name nor migrations.
+/// A witness reports none of the parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Program {
     /// See [`crate::StateMachine::service_name`].
     pub(crate) service: Option<String>,
     /// See [`crate::Database::migration_checksums`].
     pub(crate) migrations: Vec<u32>,
+    pub(crate) commands: Option<CommandShapes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,15 +38,20 @@ pub(crate) fn has_entries(last: LogIndex) -> bool {
 }
 
 impl Program {
-    pub(crate) fn is_empty(&self) -> bool {
-        *self == Program::default()
+    /// Returns whether a comparison can show that another program is the same one. Shapes only show differences.
+    pub(crate) fn is_identifiable(&self) -> bool {
+        self.service.is_some() || !self.migrations.is_empty()
+    }
+
+    pub(crate) fn only_migrations(&self) -> Program {
+        Program { migrations: self.migrations.clone(), ..Program::default() }
     }
 
     /// Returns what a node reports while `version` is in force there. A later migration may still be corrected,
     /// but the first one runs when the database is created.
     pub(crate) fn reported_at(&self, version: u32) -> Option<Box<Program>> {
         let migrations = self.migrations.iter().copied().take(version.max(1) as usize).collect();
-        (!self.is_empty()).then(|| Box::new(Program { service: self.service.clone(), migrations }))
+        (*self != Program::default()).then(|| Box::new(Program { migrations, ..self.clone() }))
     }
 
     /// Compares this program of the node `own` with the program that `peer` has reported.
@@ -57,6 +64,14 @@ impl Program {
                  program, on the same directory",
                 Quoted(our_name),
                 Quoted(their_name)
+            ));
+        }
+        let commands = self.commands.as_ref().zip(theirs.commands.as_ref());
+        if let Some(place) = commands.and_then(|(ours, theirs)| ours.changes_since(theirs).misread)
+        {
+            return Likeness::OtherService(format!(
+                "node {own} would misread the commands of node {peer}: {place}; restart the wrong one with the right \
+                 program, on the same directory"
             ));
         }
         let mut migrations = (1..).zip(self.migrations.iter().zip(&theirs.migrations));
@@ -105,6 +120,7 @@ mod tests {
         let program = |name: Option<&str>, migrations: &[u32]| Program {
             service: name.map(str::to_owned),
             migrations: migrations.to_vec(),
+            commands: None,
         };
         let reported = program(theirs.0, theirs.1).reported_at(theirs.2);
         program(ours.0, ours.1).compare(NodeId(1), NodeId(2), reported.as_deref())
@@ -117,6 +133,25 @@ mod tests {
         assert_eq!(compare((Some("a"), &[]), (Some("a"), &[], 1)), Likeness::Same);
         let other = compare((Some("a"), &[]), (Some("b"), &[], 1)).wait().unwrap();
         assert!(other.contains(r#"service "a", but node 2 runs "b""#), "{other}");
+    }
+
+    #[test]
+    fn swapped_variants_differ_but_a_last_variant_does_not() {
+        fn of<C: serde::de::DeserializeOwned>() -> Program {
+            Program { commands: Some(CommandShapes::of::<C>(1)), ..Program::default() }
+        }
+        macro_rules! commands {
+            ($($variant:ident),*) => {{
+                #[derive(Serialize, Deserialize)]
+                enum Command { $($variant(u64)),* }
+                of::<Command>()
+            }};
+        }
+        let members = commands!(Deposit, Withdraw).reported_at(1);
+        let compare = |ours: Program| ours.compare(NodeId(1), NodeId(2), members.as_deref());
+        assert!(compare(commands!(Withdraw, Deposit)).wait().unwrap().contains("would misread"));
+        assert_eq!(compare(commands!(Deposit, Withdraw, Close)), Likeness::Unknown);
+        assert_eq!(compare(commands!(Deposit)), Likeness::Unknown);
     }
 
     #[test]

@@ -189,8 +189,9 @@ pub trait StateMachine: Send + 'static {
     /// Returns a function that checks each command before the command enters the log. For example,
     /// it can check the size.
     ///
-    /// The node that receives a command calls the function. A refused command is never applied. If the command
-    /// has a name or a session, the leader decides, and a repetition still gets its first response.
+    /// The node that receives a command calls the function. A refused command is never applied. But for a
+    /// command with a name or a session, only the leader's function counts, and a repetition still gets its first
+    /// response.
     /// The function takes no part in [`StateMachine::apply`], so nodes may use different rules
     /// without diverging. The node calls this method once, when it starts. By default, every
     /// command is admitted.

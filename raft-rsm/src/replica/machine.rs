@@ -207,7 +207,9 @@ impl<M: StateMachine> Machine for M {
 
     fn program(&mut self) -> Program {
         let migrations = self.database().map(|it| it.migration_checksums()).unwrap_or_default();
-        Program { service: self.service().map(str::to_owned), migrations }
+        // The machine of a witness has no commands.
+        let commands = (size_of::<M::Command>() > 0).then(|| self.command_shapes());
+        Program { service: self.service().map(str::to_owned), migrations, commands }
     }
 
     fn command_shapes(&self) -> CommandShapes {

@@ -2,8 +2,21 @@
 //!
 //! A sequence arrives in one of two ways. The containers of std pass themselves to `collect_seq`, so their name is
 //! certain. Other crates call `serialize_seq`, and then a wrapper with `#[serde(transparent)]` can hide the name. Such
-//! a sequence counts as a set unless its name shows a list, because a hash set that is taken for a list stops a healthy
-//! node. The opposite mistake only overlooks a changed order.
+//! a sequence counts as a set unless it is one of the [`LISTS`], because a hash set that is taken for a list stops a
+//! healthy node. The opposite mistake needs another fault to do harm: it overlooks a changed order in a response, or in a
+//! second command under one name.
+
+/// The lists that call `serialize_seq`. A change would change the canonical form.
+const LISTS: [&str; 8] = [
+    "arrayvec::",
+    "heapless::deque::",
+    "heapless::vec::",
+    "im::vector::",
+    "imbl::vector::",
+    "smallvec::",
+    "thin_vec::",
+    "tinyvec::",
+];
 
 /// Types that pass the serialization on to their first parameter, or that iterate over it.
 const WRAPPERS: [&str; 7] = [
@@ -40,8 +53,8 @@ fn names_set(path: &str) -> bool {
     path.ends_with("Set") || path.contains("::hash::") || path.starts_with("hashbrown::")
 }
 
-/// Returns whether a type that calls `serialize_seq` is a list, such as `imbl::Vector` or `SmallVec`.
+/// Returns whether a type that calls `serialize_seq` is a known list.
 pub(super) fn is_list(name: &str) -> bool {
-    let last = container(name).rsplit("::").next().unwrap_or_default();
-    ["Vec", "List", "Deque", "Array"].iter().any(|word| last.contains(word))
+    let path = container(name);
+    LISTS.iter().any(|it| path.starts_with(it))
 }

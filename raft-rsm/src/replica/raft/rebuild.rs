@@ -24,7 +24,7 @@ pub(super) async fn check_rebuild(
     if program.migrations.is_empty() {
         return Ok(());
     }
-    let program = Program { service: None, ..program.clone() };
+    let program = program.only_migrations();
     let latest = log.configurations.last().map_or(&log.start.configuration, |(_, it)| it);
     let others = latest.members().into_iter().filter(|it| it.id != own);
     let others = Vec::from_iter(others.map(|it| (it.id, it.address.clone())));

@@ -189,8 +189,10 @@ impl Starting {
         };
         let own_version = machine.machine.version().min(options.version_max);
         let mut program = machine.machine.program();
-        // A host compares the names when it creates a replica.
-        program.service.take_if(|_| self.hosting.is_some());
+        // A host compares the names when it creates a replica, and keeps the shapes once for all its groups.
+        if self.hosting.is_some() {
+            program = program.only_migrations();
+        }
         let log = (&mut restored, lost);
         let Loaded { machine, database, location } =
             Loaded::open(machine, own_version, &storage, &files, &*runtime, log).await?;
@@ -206,7 +208,7 @@ impl Starting {
         // A node under repair has had entries, so its own data has confirmed its name.
         let compared = match is_unused {
             true => Some(program.clone()),
-            false => is_new.then(|| Program { service: None, ..program.clone() }),
+            false => is_new.then(|| program.only_migrations()),
         };
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
@@ -240,7 +242,7 @@ impl Starting {
             validator,
             backups,
             dials: Default::default(),
-            program: (!program.is_empty()).then(|| Arc::new(program)),
+            program: (program != Program::default()).then(|| Arc::new(program)),
             has_refused_forward: false.into(),
         };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
@@ -257,7 +259,7 @@ impl Starting {
             was_member,
             known_voter: self.known_voter,
             check,
-            program: compared.filter(|it| !it.is_empty()).map(Arc::new),
+            program: compared.filter(Program::is_identifiable).map(Arc::new),
         };
         let mut io = Io::new(parts, stop, &options, shared_limits);
         io.baseline = baseline;

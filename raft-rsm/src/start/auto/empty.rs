@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn first_form_of_the_answer_has_no_program() {
-        let program = Program { service: Some("apples".to_owned()), migrations: Vec::new() };
+        let program =
+            Program { service: Some("apples".to_owned()), migrations: Vec::new(), commands: None };
         let empty = Empty { program: program.reported_at(FIRST), ..EMPTY };
         let first = protocol::encode_response(Ok(&(EMPTY.incarnation, EMPTY.list, EMPTY.pinned)));
         assert_eq!(protocol::encode_response(Ok(&empty)), first);

@@ -29,7 +29,7 @@ fn many<C: FromIterator<u32>>() -> C {
 
 #[derive(Serialize)]
 #[serde(transparent)]
-struct Transparent(imbl::HashSet<u32>);
+struct AllowList(imbl::HashSet<u32>);
 
 #[derive(Serialize)]
 struct Keys(#[serde(serialize_with = "keys")] HashMap<u32, ()>);
@@ -43,7 +43,7 @@ fn equal_hash_tables_have_one_form() {
     assert!(is_steady(many::<HashSet<_>>));
     assert!(is_steady(many::<imbl::HashSet<u32>>));
     assert!(is_steady(|| Some(Box::new(many::<imbl::HashSet<u32>>()))));
-    assert!(is_steady(|| Transparent(many())));
+    assert!(is_steady(|| AllowList(many())));
     assert!(is_steady(|| Keys((0..99).map(|key| (key, ())).collect())));
     assert!(is_steady(|| imbl::HashMap::<u32, u32>::from_iter((0..99_u32).zip(0_u32..))));
     let nested = || (0..9).map(|key| (key, vec![many::<imbl::HashSet<u32>>(); 2]));

@@ -74,6 +74,15 @@ impl Backpressure {
         }
     }
 
+    /// Releases the batch and the large commands at once. Returns whether no command waits any more.
+    pub(crate) fn release_all(&mut self, driver: &mut DriverParts<'_>) -> bool {
+        self.batch.add_all_large();
+        if self.batch.load().count > 0 {
+            self.release_batch(driver);
+        }
+        self.throttled_commands() == 0
+    }
+
     pub(super) fn release_batch(&mut self, driver: &mut DriverParts<'_>) {
         let is_ready = Gate::hold(driver.duties, driver.state).is_none();
         let wanted = if self.throttled_commands() > 0 { 0 } else { self.batch.wanted_room() };

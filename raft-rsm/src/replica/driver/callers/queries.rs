@@ -82,7 +82,9 @@ impl Queries {
         let Some(lookups) = self.groups.remove(&Stage::ReadAndLog(read.id)) else { return };
         match read.index {
             Ok(_) => self.wait_for_index(last, lookups),
-            Err(_) => self.fail(lookups, &QueryError::Superseded),
+            Err(ReadRefused::TimedOut) => self.fail(lookups, &QueryError::TimedOut),
+            Err(ReadRefused::Busy) => self.fail(lookups, &QueryError::Busy),
+            Err(ReadRefused::LostLeader | _) => self.fail(lookups, &QueryError::Superseded),
         }
     }
 
