@@ -156,11 +156,19 @@ impl Source {
                 }
             }
             let opened =
-                found.files(has_stub).map(|(path, _)| Ok((fs.open(path)?, path.to_owned())));
+                found.files(has_stub).map(|(path, _)| Ok((found.log.open(path)?, path.to_owned())));
             let files: Vec<_> = match opened.collect() {
                 Err::<_, io::Error>(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.map_err(StorageError::io("open the files of", dir))?,
             };
+            // A segment is shorter than it was if the node has packed it since the inspection.
+            let mut lengths = files.iter().zip(&found.segments);
+            let is_shorter = |file: &dyn File, was: u64| file.len_bytes().is_ok_and(|it| it < was);
+            if lengths
+                .any(|((file, path), was)| *path == was.path && is_shorter(&**file, was.bytes))
+            {
+                continue;
+            }
             if !found.is_member() {
                 let path = dir.display();
                 let node = found.identity.node;
