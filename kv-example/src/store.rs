@@ -190,10 +190,11 @@ impl Store {
         lease: Option<LeaseId>,
     ) -> Response {
         let is_new = self.get(key).is_none();
-        match self.set(at, key, value, None, lease) {
-            Response::Written { version } if is_new => Response::Created { version },
-            response => response,
+        let response = self.set(at, key, value, None, lease);
+        if is_new && let Response::Written { version } = response {
+            return Response::Created { version };
         }
+        response
     }
 
     /// Returns why these keys cannot be tied to a lease, or `None` if they can. Keys that are already tied to

@@ -11,7 +11,8 @@
 mod claim;
 mod export;
 mod import;
-#[cfg(all(test, feature = "swarm"))]
+#[cfg(test)]
+#[cfg(feature = "swarm")]
 mod interruptions;
 mod lines;
 

@@ -236,7 +236,7 @@ fn backup_fails_only_if_it_is_known_to_be_outdated() {
     let kept = cluster.dir().join("kept");
     let ran = outdated(&kept);
     assert!(ran.code == Some(1) && ran.stderr.contains("is outdated"), "{ran:?}");
-    let summary: serde_json::Value = serde_json::from_slice(&ran.stdout).unwrap();
+    let summary: Value = serde_json::from_slice(&ran.stdout).unwrap();
     assert_eq!(summary["exit"], 1);
     run(&["inspect", "--data", kept.to_str().unwrap()]).ok();
     cluster.remove(3);

@@ -78,12 +78,11 @@ impl<'s> Comparison<'s> {
         if old.contains(Kind::Any) || new.contains(Kind::Any) {
             return;
         }
-        if old.values.len() != new.values.len() {
-            if !old.contains(Kind::Unknown) && !new.contains(Kind::Unknown) {
-                self.note_resizing(&old, &new);
-                if self.allows_resizing {
-                    return;
-                }
+        let are_known = !old.contains(Kind::Unknown) && !new.contains(Kind::Unknown);
+        if are_known && old.values.len() != new.values.len() {
+            self.note_resizing(&old, &new);
+            if self.allows_resizing {
+                return;
             }
         }
         // Only one program may know some places, and their widths can add up to their number by chance.
