@@ -3,11 +3,8 @@
 //! Only a node without entries is compared with its peers. A node with entries is compared with its own data
 //! instead. So an operator can rename a service one node at a time.
 
-use raft_core::{LogIndex, NodeId};
+use raft_core::LogIndex;
 use serde::{Deserialize, Serialize};
-
-use crate::Quoted;
-use crate::user_types::shape::CommandShapes;
 
 /// Begins the reason for which a node waits while a peer has another program.
 pub(crate) const RIGHT_PROGRAM: &str = "the right program on each node: ";
@@ -19,17 +16,8 @@ pub(crate) struct Program {
     pub(crate) service: Option<String>,
     /// See [`crate::Database::migration_checksums`].
     pub(crate) migrations: Vec<u32>,
-    pub(crate) commands: Option<CommandShapes>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Likeness {
-    /// The programs have no part that both report.
-    Unknown,
-    Same,
-    /// The text names both sides and the remedy.
-    OtherService(String),
-    OtherMigration(String),
+    /// The serialized shapes of the commands.
+    pub(crate) commands: Option<Vec<u8>>,
 }
 
 /// Returns whether a log that ends at `last` has more than the configuration with which a founder begins.
@@ -52,123 +40,5 @@ impl Program {
     pub(crate) fn reported_at(&self, version: u32) -> Option<Box<Program>> {
         let migrations = self.migrations.iter().copied().take(version.max(1) as usize).collect();
         (*self != Program::default()).then(|| Box::new(Program { migrations, ..self.clone() }))
-    }
-
-    /// Compares this program of the node `own` with the program that `peer` has reported.
-    pub(crate) fn compare(&self, own: NodeId, peer: NodeId, theirs: Option<&Program>) -> Likeness {
-        let Some(theirs) = theirs else { return Likeness::Unknown };
-        let names = self.service.as_deref().zip(theirs.service.as_deref());
-        if let Some((our_name, their_name)) = names.filter(|(ours, theirs)| ours != theirs) {
-            return Likeness::OtherService(format!(
-                "node {own} runs the service {}, but node {peer} runs {}; restart the wrong one with the right \
-                 program, on the same directory",
-                Quoted(our_name),
-                Quoted(their_name)
-            ));
-        }
-        let commands = self.commands.as_ref().zip(theirs.commands.as_ref());
-        if let Some(place) = commands.and_then(|(ours, theirs)| ours.changes_since(theirs).misread)
-        {
-            return Likeness::OtherService(format!(
-                "node {own} would misread the commands of node {peer}: {place}; restart the wrong one with the right \
-                 program, on the same directory"
-            ));
-        }
-        let mut migrations = (1..).zip(self.migrations.iter().zip(&theirs.migrations));
-        let shares_migrations = migrations.clone().next().is_some();
-        match migrations.find(|(_, (ours, theirs))| ours != theirs) {
-            Some((version, (edited, ran))) => Likeness::OtherMigration(format!(
-                "the migration to version {version} differs between nodes {own} and {peer}, so they would get \
-                 different databases; undo the edit; if node {own} has the edit, and it changes no result, begin \
-                 the script with the line `-- harmless edit: {ran:08x} -> {edited:08x}`"
-            )),
-            None if names.is_some() || shares_migrations => Likeness::Same,
-            None => Likeness::Unknown,
-        }
-    }
-}
-
-impl Likeness {
-    pub(crate) fn difference(&self) -> Option<&str> {
-        match self {
-            Likeness::OtherService(text) | Likeness::OtherMigration(text) => Some(text),
-            Likeness::Unknown | Likeness::Same => None,
-        }
-    }
-
-    /// Returns the reason to wait, if the programs differ.
-    pub(crate) fn wait(&self) -> Option<String> {
-        self.difference().map(|text| format!("{RIGHT_PROGRAM}{text}"))
-    }
-
-    /// Returns the reason why a new node must not join these members. During a rename the members have two names,
-    /// so one member with the node's name suffices.
-    pub(crate) fn objection<'a>(
-        mut members: impl Iterator<Item = &'a Likeness> + Clone,
-    ) -> Option<String> {
-        let has_name = members.clone().any(|it| *it == Likeness::Same);
-        let counts = |it: &&Likeness| !(has_name && matches!(it, Likeness::OtherService(_)));
-        members.by_ref().filter(counts).find_map(Likeness::wait)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn compare(ours: (Option<&str>, &[u32]), theirs: (Option<&str>, &[u32], u32)) -> Likeness {
-        let program = |name: Option<&str>, migrations: &[u32]| Program {
-            service: name.map(str::to_owned),
-            migrations: migrations.to_vec(),
-            commands: None,
-        };
-        let reported = program(theirs.0, theirs.1).reported_at(theirs.2);
-        program(ours.0, ours.1).compare(NodeId(1), NodeId(2), reported.as_deref())
-    }
-
-    #[test]
-    fn names_are_compared_only_if_both_have_one() {
-        assert_eq!(compare((Some("a"), &[]), (None, &[], 1)), Likeness::Unknown);
-        assert_eq!(compare((None, &[]), (Some("a"), &[], 1)), Likeness::Unknown);
-        assert_eq!(compare((Some("a"), &[]), (Some("a"), &[], 1)), Likeness::Same);
-        let other = compare((Some("a"), &[]), (Some("b"), &[], 1)).wait().unwrap();
-        assert!(other.contains(r#"service "a", but node 2 runs "b""#), "{other}");
-    }
-
-    #[test]
-    fn swapped_variants_differ_but_a_last_variant_does_not() {
-        fn of<C: serde::de::DeserializeOwned>() -> Program {
-            Program { commands: Some(CommandShapes::of::<C>(1)), ..Program::default() }
-        }
-        macro_rules! commands {
-            ($($variant:ident),*) => {{
-                #[derive(Serialize, Deserialize)]
-                enum Command { $($variant(u64)),* }
-                of::<Command>()
-            }};
-        }
-        let members = commands!(Deposit, Withdraw).reported_at(1);
-        let compare = |ours: Program| ours.compare(NodeId(1), NodeId(2), members.as_deref());
-        assert!(compare(commands!(Withdraw, Deposit)).wait().unwrap().contains("would misread"));
-        assert_eq!(compare(commands!(Deposit, Withdraw, Close)), Likeness::Unknown);
-        assert_eq!(compare(commands!(Deposit)), Likeness::Unknown);
-    }
-
-    #[test]
-    fn only_migrations_that_have_run_are_compared() {
-        assert_eq!(compare((None, &[1, 2]), (None, &[1, 3], 1)), Likeness::Same);
-        assert_eq!(compare((None, &[1]), (None, &[1, 3], 2)), Likeness::Same);
-        let edited = compare((None, &[1, 2]), (None, &[1, 3], 2)).wait().unwrap();
-        assert!(edited.contains("00000003 -> 00000002"), "{edited}");
-        assert!(compare((None, &[1]), (None, &[2], 0)).wait().is_some());
-    }
-
-    #[test]
-    fn one_member_excuses_a_name_but_no_migration() {
-        let objects = |members: &[Likeness]| Likeness::objection(members.iter()).is_some();
-        let renamed = || Likeness::OtherService(String::new());
-        assert!(objects(&[renamed(), Likeness::Unknown]));
-        assert!(!objects(&[renamed(), Likeness::Same]));
-        assert!(objects(&[Likeness::OtherMigration(String::new()), Likeness::Same]));
     }
 }

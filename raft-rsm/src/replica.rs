@@ -23,6 +23,7 @@
 //! | `bookmark.rs` | the format in which a database keeps the sessions and its last applied entry |
 //! | `checksum.rs` | the running checksum by which replicas compare their states |
 //! | `program_check.rs` | refuses a changed program that would change the stored data |
+//! | `likeness.rs` | compares the program of a new node with those of its peers |
 //! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
 //! | `wait.rs` | the reasons why the node takes no part in its cluster yet |
 //! | `read_scope.rs` | tells a database that a query has no caller any more |
@@ -37,6 +38,7 @@ mod forwarder;
 pub(crate) mod handle;
 pub(crate) mod intake;
 pub(crate) mod leadership;
+pub(crate) mod likeness;
 mod lookup;
 mod loopback;
 pub(crate) mod machine;

@@ -209,6 +209,7 @@ impl<M: StateMachine> Machine for M {
         let migrations = self.database().map(|it| it.migration_checksums()).unwrap_or_default();
         // The machine of a witness has no commands.
         let commands = (size_of::<M::Command>() > 0).then(|| self.command_shapes());
+        let commands = commands.and_then(|it| postcard::to_allocvec(&it).ok());
         Program { service: self.service().map(str::to_owned), migrations, commands }
     }
 

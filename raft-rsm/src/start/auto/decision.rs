@@ -5,7 +5,8 @@ use raft_core::{Configuration, Member, NodeId, Role};
 use super::round::{Answer, Round};
 use crate::codec::refusal::Symptom;
 use crate::identity::hash;
-use crate::program::{Likeness, Program, has_entries};
+use crate::program::{Program, has_entries};
+use crate::replica::likeness::Likeness;
 use crate::{Cluster, ClusterId, Incarnation, Status, witness};
 
 /// The deciding node's own identity and settings.

@@ -303,7 +303,7 @@ fn refused_certificate_ends_the_call_at_once(runtime: On) {
 }
 
 /// A transport without forwarding refuses the request like one of an unknown kind, which is its second byte.
-const UNREADABLE: Fault = Fault::Changes(1, 77);
+const UNREADABLE: Fault = Fault::Changes(1, 31);
 
 fn leader_without_forwarding_gives_not_leader(runtime: On) {
     let pair = Pair::new(runtime, |_| ());

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use raft_core::{Configuration, Envelope, Message, NodeId};
 
 use super::call_schedule::CallSchedule;
-use crate::program::{Likeness, Program, has_entries};
+use crate::program::{Program, has_entries};
+use crate::replica::likeness::Likeness;
 use crate::status::Status;
 use crate::transport::Packet;
 
