@@ -306,7 +306,6 @@ impl Applier {
             library_version: self.rules.library,
             skipped,
             checksum: self.checksum_for_baseline(),
-            depends_on_order_at: self.checksum.depends_on_order_at,
             busy_micros: mem::take(&mut self.stopwatch.busy_micros),
         }
     }

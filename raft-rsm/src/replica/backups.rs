@@ -69,7 +69,7 @@ impl BackupContext {
 pub(crate) struct Backups {
     source: Option<OpenSource>,
     /// The name of the service. `None` on a host, because a group's backup has the name in its label.
-    service: Option<String>,
+    service: Option<Box<str>>,
     chunk_bytes_max: usize,
     /// How long a backup waits for the node's own disk.
     write_stall_max: Duration,
@@ -79,6 +79,7 @@ pub(crate) struct Backups {
 
 impl Backups {
     pub(crate) fn new(files: &ReplicaFiles, service: Option<String>, options: &Options) -> Backups {
+        let service = service.map(Into::into);
         Backups { service, ..Backups::of_source(files.backup_source(), options) }
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct Handle {
     pub(crate) name_limits: TableLimits,
     pub(crate) is_witness: bool,
     /// Whether the driver has a [`Hosting`](super::driver::Hosting).
-    is_hosted: bool,
+    pub(crate) is_hosted: bool,
     /// Why the node waits. [`Status::waits_for`] holds the same reason as a text. This field is read and
     /// written only under the lock of `published`, so that the kind and the text always belong together.
     wait_kind: AtomicWaitKind,

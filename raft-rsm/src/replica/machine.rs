@@ -192,6 +192,12 @@ pub(crate) trait Machine: Any + Send {
 /// The [`crate::Reader`] of any machine. It answers like [`Machine::query_with_time`].
 pub(crate) type Reader = crate::Reader<Value, Option<Value>>;
 
+fn program_of<M: StateMachine>(migrations: Vec<u32>) -> Program {
+    // The machine of a witness has no commands.
+    let commands = (size_of::<M::Command>() > 0).then(|| MachineShapes::of::<M>().of_commands());
+    Program { service: M::service_name().map(str::to_owned), migrations, commands }
+}
+
 impl<M: StateMachine> Machine for M {
     fn validator(&self, own: u32) -> Arc<dyn Validator> {
         MachineValidator::of(self, own)
@@ -207,10 +213,7 @@ impl<M: StateMachine> Machine for M {
 
     fn program(&mut self) -> Program {
         let migrations = self.database().map(|it| it.migration_checksums()).unwrap_or_default();
-        // The machine of a witness has no commands.
-        let commands = (size_of::<M::Command>() > 0).then(|| self.command_shapes());
-        let commands = commands.and_then(|it| postcard::to_allocvec(&it).ok());
-        Program { service: self.service().map(str::to_owned), migrations, commands }
+        program_of::<M>(migrations)
     }
 
     fn command_shapes(&self) -> CommandShapes {
@@ -388,6 +391,8 @@ pub(crate) trait Validator: Any + Send + Sync {
 
     fn shapes(&self) -> &MachineShapes;
 
+    fn program(&self, migrations: Vec<u32>) -> Program;
+
     /// Decodes `command`, which is in the format of the state machine version `versions.body`. Returns the
     /// payload for the command's log entry.
     ///
@@ -483,6 +488,10 @@ impl<M: StateMachine> Validator for MachineValidator<M> {
 
     fn shapes(&self) -> &MachineShapes {
         &self.shapes
+    }
+
+    fn program(&self, migrations: Vec<u32>) -> Program {
+        program_of::<M>(migrations)
     }
 
     fn admit(

@@ -115,6 +115,8 @@ pub(crate) enum Report {
     Checksum(ChecksumPoint),
     /// The running checksum after the entry `id`, for the baseline.
     Responses { id: EntryId, checksum: u32 },
+    /// `RunningChecksum::depends_on_order_at` has risen. This report precedes the `Applied` of that entry.
+    DependsOnOrder(LogIndex),
     /// The types in the snapshot up to this entry, for the baseline.
     StateShapes(EntryId, StateShapes),
     /// The state contains the snapshot up to `last`. `image_bytes` is 0 if no image had to be read.
@@ -157,8 +159,6 @@ pub(crate) struct Summary {
     pub(crate) skipped: u64,
     /// The running checksum after the reported entry, if it is known and the node keeps a baseline.
     pub(crate) checksum: Option<u32>,
-    /// See `RunningChecksum::depends_on_order_at`.
-    pub(crate) depends_on_order_at: LogIndex,
     /// The time that the applier has spent on entries since the last summary.
     pub(crate) busy_micros: u32,
 }

@@ -138,6 +138,7 @@ impl Driver {
             }
             Report::Checksum(point) => duties.checksum_computed(point, state)?,
             Report::Responses { id, checksum } => duties.responses_computed(id, checksum),
+            Report::DependsOnOrder(index) => duties.depends_on_order(index),
             Report::StateShapes(last, shapes) => duties.state_traced(last, shapes),
             Report::Restored { last, image_bytes, summary } => {
                 duties.restored(last, image_bytes, state);
@@ -185,7 +186,7 @@ impl Driver {
         }
         state.clock.told(time, due);
         state.applied = state.applied.max(index);
-        self.duties.applied(last, checksum, summary.depends_on_order_at);
+        self.duties.applied(last, checksum);
         state.node.step(Input::Applied(index));
     }
 

@@ -242,7 +242,7 @@ impl Starting {
             validator,
             backups,
             dials: Default::default(),
-            program: (program != Program::default()).then(|| Arc::new(program)),
+            migrations: program.migrations.into(),
             has_refused_forward: false.into(),
         };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));

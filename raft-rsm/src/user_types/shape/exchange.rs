@@ -70,6 +70,11 @@ impl MachineShapes {
         shapes
     }
 
+    /// Returns the shapes of the commands alone, in postcard.
+    pub(crate) fn of_commands(&self) -> Vec<u8> {
+        postcard::to_allocvec(&self.commands.pair.request).unwrap_or_default()
+    }
+
     pub(crate) fn of_exchange(&self, exchange: Exchange) -> &ExchangeShapes {
         match exchange {
             Exchange::Command => &self.commands,

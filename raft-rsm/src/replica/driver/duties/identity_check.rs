@@ -59,7 +59,7 @@ pub(super) struct IdentityCheck {
     calls: CallSchedule,
     /// The text of the latest `Wait` that the driver has reported. It keeps the driver from logging a wait
     /// twice.
-    waits_for: Option<String>,
+    waits_for: Option<Box<str>>,
 }
 
 /// Returns whether a configuration in `restored` names the incarnation of the node `id`.
@@ -337,7 +337,7 @@ impl IdentityCheck {
             None
         };
         let text = wait.as_ref().map(|wait| &wait.text);
-        if text == self.waits_for.as_ref() {
+        if text.map(String::as_str) == self.waits_for.as_deref() {
             return;
         }
         let node = state.node.id();
@@ -345,7 +345,7 @@ impl IdentityCheck {
             Some(text) => tracing::warn!(%node, "waits for {text}"),
             None => tracing::info!(%node, "no longer waits for other nodes"),
         }
-        self.waits_for = text.cloned();
+        self.waits_for = text.map(|text| text.as_str().into());
         state.actions.push(Action::SetWaitsFor(wait));
     }
 }
