@@ -68,22 +68,14 @@ pub(crate) struct RunningChecksum {
     /// A lower bound on the index of the next checksum point. For entries below it, `passed` returns early
     /// and avoids a division.
     next_point: u64,
-    /// The last entry whose response has put the order of a map or a set into the checksum. Even the same program may
-    /// not repeat that order.
-    pub(crate) depends_on_order_at: LogIndex,
 }
 
 impl RunningChecksum {
     /// Creates the checksum of a machine that has applied no command. If `point_each_entries` is 0,
     /// no checksum is computed.
     pub(crate) fn new(point_each_entries: u64) -> RunningChecksum {
-        let mut checksum = RunningChecksum {
-            point_each_entries,
-            sum: None,
-            pending: Vec::new(),
-            next_point: 0,
-            depends_on_order_at: LogIndex::ZERO,
-        };
+        let mut checksum =
+            RunningChecksum { point_each_entries, sum: None, pending: Vec::new(), next_point: 0 };
         checksum.restored(Some(0));
         checksum
     }
@@ -103,24 +95,24 @@ impl RunningChecksum {
         self.pending.clear();
     }
 
-    /// Adds a command, as it is serialized in the log, and its response. `skipped` is the distance between the index
-    /// of `context` and that of the log.
+    /// Adds a command, as it is serialized in the log, and its response. Returns whether that has put the order of a map
+    /// or a set into the checksum.
     #[inline]
     pub(crate) fn applied(
         &mut self,
         context: &Context,
-        skipped: u64,
         command: &[u8],
         response: &dyn Compared,
-    ) {
-        let Some(sum) = &mut self.sum else { return };
+    ) -> bool {
+        let Some(sum) = &mut self.sum else { return false };
         let pending = &mut self.pending;
         let fields = [context.index.0, context.term.0, nanos(context.time), command.len() as u64];
         pending.extend_from_slice(fields.map(u64::to_le_bytes).as_flattened());
         let start = pending.len();
         let mut written = response.append_canonical_to(pending);
-        if written != Ok(false) && Rules::current().library < LIBRARY_WITH_CANONICAL_FORM {
-            self.depends_on_order_at = LogIndex(context.index.0.saturating_sub(skipped));
+        let order_counts =
+            written != Ok(false) && Rules::current().library < LIBRARY_WITH_CANONICAL_FORM;
+        if order_counts {
             pending.truncate(start);
             written = response.append_to(pending).map(|()| false);
         }
@@ -140,6 +132,7 @@ impl RunningChecksum {
             pending.clear();
             pending.shrink_to(PENDING_BYTES_MAX);
         }
+        order_counts
     }
 
     /// Adds `pending` to the checksum at the end of each batch, so that the buffer stays small on a replica
@@ -194,7 +187,7 @@ mod tests {
 
     fn after(context: &Context, command: &[u8], response: &impl Serialize) -> u32 {
         let mut checksum = RunningChecksum::new(1);
-        checksum.applied(context, 0, command, response);
+        checksum.applied(context, command, response);
         checksum.value().expect("it is on")
     }
 
@@ -241,21 +234,19 @@ mod tests {
             let entries = Vec::from_iter(&map);
             assert_eq!(after(&CONTEXT, b"add", &map), after(&CONTEXT, b"add", &entries));
             let mut checksum = RunningChecksum::new(1);
-            checksum.applied(&CONTEXT, 2, b"add", &entries);
-            assert_eq!(checksum.depends_on_order_at, LogIndex::ZERO);
-            checksum.applied(&CONTEXT, 2, b"add", &map);
-            assert_eq!(checksum.depends_on_order_at, LogIndex(5));
+            assert!(!checksum.applied(&CONTEXT, b"add", &entries));
+            assert!(checksum.applied(&CONTEXT, b"add", &map));
         });
     }
 
     #[test]
     fn restored_checksum_continues() {
         let mut one = RunningChecksum::new(2);
-        one.applied(&CONTEXT, 0, b"add", &1u8);
+        one.applied(&CONTEXT, b"add", &1u8);
         let mut other = RunningChecksum::new(3);
         other.restored(one.value());
         for checksum in [&mut one, &mut other] {
-            checksum.applied(&CONTEXT, 0, b"sub", &2u8);
+            checksum.applied(&CONTEXT, b"sub", &2u8);
         }
         assert!(one.value().is_some());
         assert_eq!(one.value(), other.value());
@@ -269,10 +260,10 @@ mod tests {
     fn one_difference_shows_at_every_later_mark() {
         let mut pair = [RunningChecksum::new(1), RunningChecksum::new(1)];
         for (checksum, response) in pair.iter_mut().zip(0u8..) {
-            checksum.applied(&CONTEXT, 0, b"add", &response);
+            checksum.applied(&CONTEXT, b"add", &response);
         }
         for _ in 0..10_000 {
-            pair.iter_mut().for_each(|checksum| checksum.applied(&CONTEXT, 0, b"add", &9u8));
+            pair.iter_mut().for_each(|checksum| _ = checksum.applied(&CONTEXT, b"add", &9u8));
             assert_ne!(pair[0].value(), pair[1].value());
         }
     }
@@ -281,11 +272,11 @@ mod tests {
     fn checksum_is_unknown_without_marks_or_a_stored_value() {
         let mut off = RunningChecksum::new(0);
         off.restored(Some(5));
-        off.applied(&CONTEXT, 0, b"add", &1u8);
+        off.applied(&CONTEXT, b"add", &1u8);
         assert_eq!((off.value(), off.passed(LogIndex(0))), (None, None));
         let mut unknown = RunningChecksum::new(1);
         unknown.restored(None);
-        unknown.applied(&CONTEXT, 0, b"add", &1u8);
+        unknown.applied(&CONTEXT, b"add", &1u8);
         assert_eq!((unknown.value(), unknown.passed(LogIndex(9))), (None, None));
     }
 
@@ -297,7 +288,7 @@ mod tests {
         let mut off = RunningChecksum::new(0);
         let all = |checksums: [&mut RunningChecksum; 3], index: u64| {
             checksums.map(|checksum| {
-                checksum.applied(&CONTEXT, 0, b"add", &1u8);
+                checksum.applied(&CONTEXT, b"add", &1u8);
                 checksum.passed(LogIndex(index))
             })
         };
@@ -319,7 +310,7 @@ mod tests {
     fn checksum_buffer_is_reused_and_shrinks() {
         let mut checksum = RunningChecksum::new(1);
         let tell = |checksum: &mut RunningChecksum, response_bytes| {
-            checksum.applied(&CONTEXT, 0, b"add", &vec![1u8; response_bytes]);
+            checksum.applied(&CONTEXT, b"add", &vec![1u8; response_bytes]);
             (checksum.pending.as_ptr(), checksum.pending.capacity())
         };
         let place = tell(&mut checksum, PENDING_BYTES);
@@ -334,7 +325,7 @@ mod tests {
     fn freed_buffer_changes_no_checksum() {
         let mut pair = [RunningChecksum::new(1), RunningChecksum::new(1)];
         for _ in 0..3 {
-            pair.iter_mut().for_each(|checksum| checksum.applied(&CONTEXT, 0, b"add", &9u8));
+            pair.iter_mut().for_each(|checksum| _ = checksum.applied(&CONTEXT, b"add", &9u8));
             pair[0].shrink();
         }
         assert_eq!((pair[0].value(), pair[0].pending.capacity()), (pair[1].value(), 0));

@@ -115,7 +115,7 @@ pub(crate) enum Report {
     Checksum(ChecksumPoint),
     /// The running checksum after the entry `id`, for the baseline.
     Responses { id: EntryId, checksum: u32 },
-    /// `RunningChecksum::depends_on_order_at` has risen. This report precedes the `Applied` of that entry.
+    /// `Replay::depends_on_order_at` has risen. This report precedes the `Applied` of that entry.
     DependsOnOrder(LogIndex),
     /// The types in the snapshot up to this entry, for the baseline.
     StateShapes(EntryId, StateShapes),

@@ -32,6 +32,9 @@ pub(super) struct Replay {
     /// The first entry that may have got another response. `None` until an entry is applied.
     first_unchecked: Option<LogIndex>,
     has_warned: bool,
+    /// The last entry whose response has put the order of a map or a set into the checksum. Even the same program may
+    /// not repeat that order.
+    pub(super) depends_on_order_at: LogIndex,
     state: Option<(EntryId, StateShapes)>,
     command_change: Option<String>,
     /// See [`ProgramCheck::dropped`]. `None` once the applier has passed that entry.
@@ -40,6 +43,13 @@ pub(super) struct Replay {
 }
 
 impl Replay {
+    /// The entry at `index` puts the bytes of an earlier response into the checksum.
+    pub(super) fn repeats_stored_response(&mut self, index: LogIndex) {
+        if self.depends_on_order_at > LogIndex::ZERO {
+            self.depends_on_order_at = index;
+        }
+    }
+
     /// Fails if decoding the command at `index` has skipped the value of a dropped field.
     #[cold]
     fn check_skipped(&mut self, index: LogIndex) -> Result<(), StopReason> {
@@ -88,6 +98,7 @@ impl Applier {
             second: 0,
             first_unchecked: None,
             has_warned: false,
+            depends_on_order_at: LogIndex::ZERO,
             state: check.baseline.state.clone(),
             command_change: check.command_change.clone(),
             dropped: check.dropped.clone(),
@@ -127,6 +138,14 @@ impl Applier {
         }
         self.shared.queue.report(Report::Responses { id, checksum });
         Ok(())
+    }
+
+    /// Is called at the end of each batch, before `handed_out` rises.
+    pub(super) fn report_order(&self) {
+        let index = self.replay.as_ref().map(|it| it.depends_on_order_at);
+        if let Some(index) = index.filter(|it| *it > self.handed_out) {
+            self.shared.queue.report(Report::DependsOnOrder(index));
+        }
     }
 
     /// Returns the value of [`super::Summary::checksum`].

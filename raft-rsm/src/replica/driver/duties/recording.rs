@@ -46,7 +46,7 @@ pub(super) struct Recording {
     latest: Option<(EntryId, u32)>,
     /// Whether the present state is known to have a checksum. A snapshot of a node without the check has none.
     has_checksum: bool,
-    /// See `RunningChecksum::depends_on_order_at`. It is current as of `State::applied`.
+    /// See `Replay::depends_on_order_at`. It is current as of `State::applied`.
     pub(super) depends_on_order_at: LogIndex,
     applied_at_last_step: LogIndex,
     /// The result of the exchange, as of the latest run.
