@@ -25,7 +25,6 @@ impl Random {
 }
 
 /// A hash that is the same on all hosts and in all releases.
-#[cfg(any(feature = "hosts", feature = "testing"))]
 pub(crate) fn hash(numbers: impl IntoIterator<Item = u64>) -> u64 {
     let mix = |hash, number: u64| Random(u64::into(hash ^ number)).next();
     numbers.into_iter().fold(0, mix)
