@@ -30,6 +30,11 @@ const CHECKED_EARLY: &[u8] = b"checked early";
 /// The reason for that refusal.
 const OUTDATED: &str = "the register has a later version";
 
+/// Returns whether the admission refuses the serialized `command` once it has been applied.
+pub(crate) fn is_admitted_only_once(command: &[u8]) -> bool {
+    postcard::from_bytes::<Write>(command).is_ok_and(|it| it.value.starts_with(CHECKED_EARLY))
+}
+
 /// A set of registers. The version of a register is the number of its writes.
 #[derive(Clone, Debug, Default)]
 pub struct Registers {

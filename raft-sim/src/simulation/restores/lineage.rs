@@ -19,6 +19,7 @@ use crate::event::Event;
 use crate::model::machine::AnyMachine;
 use crate::observed::Told;
 use crate::random::Random;
+use crate::registers::is_admitted_only_once;
 
 /// An entry, with the version of the state machine that was in force.
 type Applied = (u32, Told<Bytes>);
@@ -114,8 +115,8 @@ impl Lineage {
 
     /// Draws `count` of the applied commands. Returns none if no command was applied.
     pub(super) fn commands(&self, random: &mut Random, count: u32) -> Vec<Bytes> {
-        let all: Vec<_> =
-            self.entries.iter().filter_map(|entry| entry.applied.1.command.as_ref()).collect();
+        let applied = self.entries.iter().filter_map(|entry| entry.applied.1.command.as_ref());
+        let all = Vec::from_iter(applied.filter(|(command, _)| !is_admitted_only_once(command)));
         (0..count).filter_map(|_| Some(all.get(random.index(all.len()))?.0.clone())).collect()
     }
 
