@@ -16,6 +16,8 @@ mod tests;
 use std::any::type_name;
 use std::cell::Cell;
 use std::fmt::Display;
+use std::mem;
+use std::ops::Range;
 
 use postcard::{Error, Result};
 use serde::Serialize;
@@ -67,7 +69,8 @@ impl<'a> Writer<'a> {
         let len = len.ok_or(Error::SerializeSeqLengthUnknown)?;
         self.postcard().serialize_u64(len as u64)?;
         let sum = (len > 1 && is_unordered()).then_some(0);
-        Ok(Collection { start: self.bytes.len(), sum, writer: self })
+        let start = self.bytes.len();
+        Ok(Collection { start, sum, last: start..start, writer: self })
     }
 }
 
@@ -78,6 +81,9 @@ struct Collection<'a> {
     start: usize,
     /// The sum of the items' hashes. `None` if the items keep their order.
     sum: Option<u64>,
+    /// The latest item, which `sum` lacks. The processor would stall if it read bytes right after writing them. At
+    /// first the range is empty, and so has the hash 0.
+    last: Range<usize>,
 }
 
 impl Collection<'_> {
@@ -86,8 +92,9 @@ impl Collection<'_> {
     fn end_item<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<()> {
         self.writer.part(part)?;
         if let Some(sum) = &mut self.sum {
-            *sum = sum.wrapping_add(hash(&self.writer.bytes[self.start..]));
-            self.writer.bytes.truncate(self.start);
+            let item = self.last.end..self.writer.bytes.len();
+            let previous = mem::replace(&mut self.last, item);
+            *sum = sum.wrapping_add(hash(&self.writer.bytes[previous]));
         }
         Ok(())
     }
@@ -95,7 +102,9 @@ impl Collection<'_> {
     #[inline]
     fn finish(self) -> Result<()> {
         if let Some(sum) = self.sum {
+            let sum = sum.wrapping_add(hash(&self.writer.bytes[self.last]));
             self.writer.ignores_order.set(true);
+            self.writer.bytes.truncate(self.start);
             self.writer.bytes.extend_from_slice(&sum.to_le_bytes());
         }
         Ok(())
