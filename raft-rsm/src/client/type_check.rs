@@ -47,7 +47,7 @@ enum Exception {
     },
 }
 
-/// What the client does after a node has not looked at a request because of its digest.
+/// The client's next step after a node has refused a request because of its digest.
 pub(super) enum Finding {
     SendAgain,
     Misread(ClientError),

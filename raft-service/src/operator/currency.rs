@@ -84,7 +84,7 @@ impl Reached {
     }
 }
 
-/// What the command has to say about a complete backup.
+/// The warnings and the error about a complete backup.
 #[derive(Default)]
 pub(crate) struct Remarks {
     pub(crate) warnings: Vec<String>,

@@ -66,7 +66,8 @@ impl StateMachine for Chain {
 
     /// Like a quota, this refuses the repetition of a command because of that command's own effect.
     fn admission(&self) -> Admission<u64> {
-        let (group, checks) = (self.group, Arc::clone(&self.checks));
+        let group = self.group;
+        let checks = Arc::clone(&self.checks);
         Arc::new(move |command| match checks.of(group, |it| it.commands.contains(command)) {
             true => Err(APPLIED.to_owned()),
             false => Ok(()),

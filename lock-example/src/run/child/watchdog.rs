@@ -59,7 +59,7 @@ impl Watchdog {
         }
     }
 
-    /// Replaces a watchdog that has been reaped. One that has exited by itself would do so again.
+    /// Replaces a watchdog that has been reaped. A watchdog that has exited by itself would do so again.
     pub(super) fn replace(&mut self, was_killed: bool) -> io::Result<()> {
         self.is_reaped = true;
         if !was_killed {
