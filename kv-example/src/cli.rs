@@ -130,10 +130,7 @@ Examples:
   kv-example put --cluster $CLUSTER --lease $LEASE worker alive   # deleted when the lease ends
 
 Without --version, the command first reads the current version. If another client writes the key in between, nothing is \
-written, and the exit code is 1.
-
-A version begins again at 1 after a deletion. So --version cannot tell the value that you have read from that of a key which \
-was deleted and created again. Over HTTP, If-Match can.")]
+written, and the exit code is 1.")]
 struct PutArgs {
     #[command(flatten)]
     cluster: ClientArgs,
@@ -180,10 +177,7 @@ struct GetArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The exit code is 1 if the key does not exist or has another version.
-
-A version begins again at 1 after a deletion. So --version cannot tell the value that you have read from that of a key which \
-was deleted and created again. Over HTTP, If-Match can.")]
+The exit code is 1 if the key does not exist or has another version.")]
 struct DeleteArgs {
     #[command(flatten)]
     cluster: ClientArgs,
@@ -225,8 +219,7 @@ Example:
   kv-example export --cluster $CLUSTER | cmp - book.txt
 
 Line 1 becomes the key 0000000001, and so on. The key `import` holds the number of lines, and whether the text ends with \
-a line feed. An interrupted import can be run again, and then writes the missing lines. An earlier text is replaced. \
-It stays intact if a line is too long, but not if the new text fills the store's quota: then import a shorter text. \
+a line feed. An earlier text is replaced, but stays whole until the new one is complete. You can run an interrupted import again. \
 A text from a pipe passes through the directory TMPDIR, which must have room for it.")]
 struct ImportArgs {
     #[command(flatten)]
@@ -341,14 +334,6 @@ mod tests {
     #[test]
     fn command_line_definition_is_valid() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn help_warns_that_versions_begin_again() {
-        for command in ["put", "delete", "txn"] {
-            let help = parse(&format!("kv-example {command} --help")).unwrap_err().to_string();
-            assert!(help.contains("A version begins again"), "{help}");
-        }
     }
 
     #[test]

@@ -518,7 +518,7 @@ fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) 
     format!(
         "this replica has diverged from the majority {place} (its checksum is {own:08x}, that of the majority is \
          {majority:08x}), and stays out until its state agrees again; if a rollout is under way, start the previous \
-         program on each node that has the new one; if responses depend on a clock or on the order of a hash table, \
+         program on each node that has the new one; if responses depend on a clock, \
          start all nodes with `--divergence-check-entries 0` until you have corrected that; otherwise, or if that \
          does not help, the node's stored state is wrong or its memory is damaged: move its data directory away and \
          keep it, because it may have the only right state, and let the node join again with an empty disk; on a \

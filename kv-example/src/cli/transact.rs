@@ -21,10 +21,7 @@ Example: rename a key, unless another client has written the old or the new key 
 All writes are made atomically if all conditions hold. Otherwise nothing is written, and the exit code is 1. The command \
 prints the revision of the writes. The transaction takes effect exactly once, however often it has to be sent. In --put, \
 the key ends at the first `=`, and the rest is the value. In --if, the version follows the last `=`. Each key may be written \
-only once.
-
-A version begins again at 1 after a deletion. So --if cannot tell the value that you have read from that of a key which was \
-deleted and created again.")]
+only once.")]
 pub(super) struct TransactArgs {
     #[command(flatten)]
     cluster: ClientArgs,

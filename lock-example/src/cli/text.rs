@@ -32,8 +32,8 @@ The lock passes on when the command and its background processes have ended, or 
 release the lock, or longer if the store has been slow. The lock is lost if this process is paused or cannot reach the store, if its \
 lease is revoked, or if its key is deleted or overwritten. This process notices that within --ttl, \
 tells the command to end (SIGTERM) and kills it after --grace. The next holder \
-may be at work by then, so only the token protects the resource. If this process is killed, so is \
-the command.
+may be at work by then, so only the token protects the resource. On Unix, if this process is killed, so \
+is the command.
 
 This process passes signals on to the command: SIGINT and SIGTERM as they are, SIGHUP and SIGQUIT \
 as SIGTERM. On Linux, these signals and the loss of the lock reach all processes that the command \

@@ -10,17 +10,17 @@ use super::{Finding, Judge, Kind, Severity, reason};
 use crate::labels::{catch_up_of, refused};
 
 const IF_DIVERGED: &str = "if you are upgrading, start the previous program on each node that has the new one; if \
-    the responses depend on a clock or on the order of a hash table, start all nodes with --divergence-check-entries \
-    0; otherwise see docs/troubleshooting.md";
+    the responses depend on a clock, start all nodes with --divergence-check-entries 0; \
+    otherwise see docs/troubleshooting.md";
 
 const IF_OUTVOTED: &str = "if you are upgrading, start the previous program on each node that has the new one; if \
-    the responses depend on a clock or on the order of a hash table, start all nodes with --divergence-check-entries \
-    0; only if neither helps, move its data directory away and keep it, and let it join with an empty disk; see \
+    the responses depend on a clock, start all nodes with --divergence-check-entries 0; \
+    only if neither helps, move its data directory away and keep it, and let it join with an empty disk; see \
     docs/upgrade-checks.md";
 
 const IF_REPLAY_DIFFERS: &str = "if you have just gone back to this program, restart the node once more; if you are \
-    upgrading, start the previous program before the next snapshot; if the responses depend on a clock or on the \
-    order of a hash table, start all nodes with --divergence-check-entries 0";
+    upgrading, start the previous program before the next snapshot; if the responses depend on a clock, \
+    start all nodes with --divergence-check-entries 0";
 
 /// A certificate gets a warning if it expires within this many hours.
 const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
