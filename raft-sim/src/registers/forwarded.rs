@@ -61,8 +61,10 @@ pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Wri
     let write = &Write { value: [prefix, &write.value].concat(), ..*write };
     let mut attempts = Attempts { cluster, nodes, random, known, may_fail, outcomes: Vec::new() };
     let call = async {
-        let mut result = attempts.run(write).await;
-        if is_checked && matches!(result, Ok(Written::Done(_))) {
+        let ends_at = attempts.cluster.now() + RETRIES_WITHIN;
+        let mut result = attempts.run(write, ends_at).await;
+        let has_time = attempts.cluster.now() < ends_at;
+        if is_checked && has_time && matches!(result, Ok(Written::Done(_))) {
             result = attempts.repeat(write).await.unwrap_or(result);
         }
         match result {
@@ -142,13 +144,12 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// Sends the write, and retries it in three cases:
+    /// Sends the write, and retries it until `ends_at` in three cases:
     ///
     /// - The node is busy.
     /// - The node has stopped or was removed, and `may_fail` is false.
     /// - The outcome is unknown, and the write has a name or a session, which makes a retry safe.
-    async fn run(&mut self, write: &Write) -> Result<Written, ProposeError> {
-        let ends_at = self.cluster.now() + RETRIES_WITHIN;
+    async fn run(&mut self, write: &Write, ends_at: Duration) -> Result<Written, ProposeError> {
         let mut uncertain = None;
         loop {
             let node = *self.random.choose(&self.nodes);
