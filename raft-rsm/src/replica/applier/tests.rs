@@ -260,6 +260,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         | Report::Checksum(_)
         | Report::Responses { .. }
         | Report::StateShapes(..)
+        | Report::DependsOnOrder(_)
         | Report::DatabaseFull(_)
         | Report::WaitsForLog(_)
         | Report::MigrationsTried(_)
