@@ -86,6 +86,16 @@ pub trait Database<Query, Answer> {
         Ok(())
     }
 
+    /// Checks the next part of the database, so that the node finds damage that no request meets. Returns the
+    /// pause until the next call, or `None` if there is nothing to check, as by default. Commands wait during a
+    /// call, so it should take about a millisecond.
+    ///
+    /// # Errors
+    /// The database has failed. The node stops.
+    fn scrub(&mut self) -> io::Result<Option<Duration>> {
+        Ok(None)
+    }
+
     /// Returns whether the machine's queries report a database failure by panicking with an `io::Error`. The
     /// node can then distinguish such a failure from a bug. Default: `false`. The node calls this method
     /// once, after [`Database::open`].

@@ -13,7 +13,7 @@ const LAYERS: [&str; 8] = [
     "user_types",
     "codec",
     "storage transport",
-    "client replica",
+    "client replica rows",
     "node_session start",
     "host",
     "fuzz guide testing",

@@ -1,0 +1,196 @@
+//! Stores each row with a checksum, and keeps the sum of all checksums.
+//!
+//! Invariant: a read returns a value, or says that a row does not exist, only if the row and its checksum agree. They
+//! have separate keys, far apart. A checksum within the row would vanish with the row, and a query would then get a
+//! wrong answer. Only the loss of both together needs the sum.
+//!
+//! ```text
+//! [2 * generation + 1][key] -> checksum of key and value: u64 LE
+//! [2 * generation + 2][key] -> value
+//! ```
+//!
+//! A restore fills the other *generation*, so the earlier rows stay until a save switches to the new ones.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
+
+use super::overlay::{Overlay, Scan, after};
+use super::{Batch, Row, View, damaged, image};
+use crate::sync::lock;
+
+/// The facts about all rows, which each change updates.
+#[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Totals {
+    generation: bool,
+    /// The wrapping sum of the checksums.
+    pub(super) sum: u64,
+    /// The size of the rows in an image.
+    pub(super) image_bytes: u64,
+}
+
+impl Totals {
+    /// Returns the totals of the other generation, without rows.
+    pub(super) fn of_other_generation(self) -> Totals {
+        Totals { generation: !self.generation, ..Totals::default() }
+    }
+
+    pub(super) fn is_of_generation(self, other: Totals) -> bool {
+        self.generation == other.generation
+    }
+
+    /// Returns the engine's keys that belong to this generation.
+    pub(super) fn keys(self) -> Range<Vec<u8>> {
+        vec![self.checksum_tag()]..vec![self.value_tag() + 1]
+    }
+
+    fn checksum_tag(self) -> u8 {
+        2 * u8::from(self.generation) + 1
+    }
+
+    fn value_tag(self) -> u8 {
+        self.checksum_tag() + 1
+    }
+}
+
+/// The progress of a pass through all rows.
+#[derive(Default)]
+struct Pass {
+    next_key: Vec<u8>,
+    /// The sum of the rows before `next_key`. It follows their changes, so the pass needs no snapshot.
+    sum: u64,
+}
+
+pub(super) struct Checked {
+    pub(super) entries: Overlay,
+    pub(super) totals: Totals,
+    /// About how much memory the uncommitted changes take.
+    pub(super) changed_bytes: usize,
+    pass: Pass,
+}
+
+impl Checked {
+    pub(super) fn new(base: Arc<dyn View>, changes: Batch, totals: Totals) -> Checked {
+        let entries = Overlay::new(base, changes);
+        Checked { entries, totals, changed_bytes: 0, pass: Pass::default() }
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let stored = self.entries.get(&tagged(self.totals.checksum_tag(), key))?;
+        let value = self.entries.get(&tagged(self.totals.value_tag(), key))?;
+        verify(value.as_ref().map(|value| checksum(key, value)), stored)?;
+        Ok(value)
+    }
+
+    /// Changes the value of `key` from `old` to `new`.
+    pub(super) fn replace(&mut self, key: &[u8], old: Option<&[u8]>, new: Option<Vec<u8>>) {
+        /// The memory of two entries of a map, without their keys and values.
+        const OVERHEAD_BYTES: usize = 200;
+        let new_checksum = new.as_ref().map(|value| checksum(key, value));
+        let old_checksum = old.map_or(0, |value| checksum(key, value));
+        let difference = new_checksum.unwrap_or(0).wrapping_sub(old_checksum);
+        self.totals.sum = self.totals.sum.wrapping_add(difference);
+        if key < &self.pass.next_key[..] {
+            self.pass.sum = self.pass.sum.wrapping_add(difference);
+        }
+        let [old_bytes, new_bytes] =
+            [old, new.as_deref()].map(|value| value.map_or(0, |it| image::bytes_of(key, it)));
+        let growth = (new_bytes as u64).wrapping_sub(old_bytes as u64);
+        self.totals.image_bytes = self.totals.image_bytes.wrapping_add(growth);
+        self.changed_bytes += OVERHEAD_BYTES + key.len() + new_bytes;
+
+        let mut changes = lock(&self.entries.changes);
+        let stored = new_checksum.map(|it| it.to_le_bytes().to_vec());
+        changes.insert(tagged(self.totals.checksum_tag(), key), stored);
+        changes.insert(tagged(self.totals.value_tag(), key), new);
+    }
+
+    /// Scans the rows from the key `start` on, and below `end`.
+    pub(super) fn scan(&self, start: &[u8], end: Option<&[u8]>) -> CheckedScan<'_> {
+        let scan = |tag| {
+            let end = end.map_or_else(|| vec![tag + 1], |end| tagged(tag, end));
+            self.entries.scan(tagged(tag, start)..end)
+        };
+        let checksums = scan(self.totals.checksum_tag());
+        CheckedScan { checksums, values: scan(self.totals.value_tag()), sum: 0 }
+    }
+
+    /// Continues the pass through all rows until `step` is used up. Returns whether the pass has ended.
+    pub(super) fn scrub(&mut self, mut step: Step) -> io::Result<bool> {
+        let mut scan = self.scan(&self.pass.next_key, None);
+        scan.sum = self.pass.sum;
+        while let Some(row) = scan.next()? {
+            if step.ends_with(&row) {
+                self.pass = Pass { next_key: after(&row.0), sum: scan.sum };
+                return Ok(false);
+            }
+        }
+        scan.check_sum(self.totals)?;
+        self.pass = Pass::default();
+        Ok(true)
+    }
+}
+
+/// The size of one step of work in the background.
+pub(super) struct Step {
+    bytes_left: usize,
+}
+
+impl Step {
+    pub(super) const FULL: Step = Step { bytes_left: 1024 * 1024 };
+    /// A shorter row takes about as long as one of this size.
+    const ROW_BYTES_MIN: usize = 1024;
+
+    pub(super) fn ends_with(&mut self, (key, value): &Row) -> bool {
+        let bytes = Step::ROW_BYTES_MIN.max(key.len() + value.len());
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.bytes_left == 0
+    }
+}
+
+pub(super) struct CheckedScan<'a> {
+    checksums: Scan<'a>,
+    values: Scan<'a>,
+    /// The sum of the rows so far.
+    sum: u64,
+}
+
+impl CheckedScan<'_> {
+    pub(super) fn next(&mut self) -> io::Result<Option<Row>> {
+        let stored = self.checksums.next()?.map(|(_, checksum)| checksum);
+        let row = self.values.next()?.map(|(key, value)| (key[1..].to_vec(), value));
+        let checksum = row.as_ref().map(|(key, value)| checksum(key, value));
+        verify(checksum, stored)?;
+        self.sum = self.sum.wrapping_add(checksum.unwrap_or(0));
+        Ok(row)
+    }
+
+    /// Fails if a scan of all rows has missed a row, or has found an outdated one.
+    pub(super) fn check_sum(&self, totals: Totals) -> io::Result<()> {
+        match self.sum == totals.sum {
+            true => Ok(()),
+            false => Err(damaged("rows are lost or outdated, because their sum differs")),
+        }
+    }
+}
+
+fn verify(checksum: Option<u64>, stored: Option<Vec<u8>>) -> io::Result<()> {
+    match (checksum, stored) {
+        (None, None) => Ok(()),
+        (Some(checksum), Some(stored)) if stored == checksum.to_le_bytes() => Ok(()),
+        (Some(_), _) => Err(damaged("a row does not match its checksum")),
+        (None, Some(_)) => Err(damaged("a row is lost")),
+    }
+}
+
+/// A CRC would not do, because it is linear: the changes of two rows could cancel out in the sum.
+fn checksum(key: &[u8], value: &[u8]) -> u64 {
+    XxHash64::oneshot(XxHash64::oneshot(0, key), value)
+}
+
+fn tagged(tag: u8, key: &[u8]) -> Vec<u8> {
+    [&[tag], key].concat()
+}
