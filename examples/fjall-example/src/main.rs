@@ -1,17 +1,22 @@
-//! A replicated key/value store on fjall. `store.rs` is the glue, and `table.rs` the state machine.
+//! A replicated key/value store on fjall. `table.rs` is the state machine, and `engine.rs` joins fjall to it.
 
-mod store;
+mod earlier;
+mod engine;
 mod table;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bytes::Bytes;
+use raft_rsm::rows::RowStore;
 use raft_rsm::{Client, Session};
 use raft_service::stdio::say;
 use raft_service::{ClientArgs, Failure, Node, Service};
 
+use crate::engine::Fjall;
 use crate::table::{Change, Table};
+
+type Store = RowStore<Table>;
 
 /// An import sends commands of about this size. A larger row gets a command of its own.
 const COMMAND_BYTES: usize = 512 * 1024;
@@ -45,17 +50,18 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    Service::new(Node::new(Table::default())).commands(run).run()
+    let store = RowStore::new(Table, |folder| earlier::convert(Fjall::open(folder)?));
+    Service::new(Node::new(store)).commands(run).run()
 }
 
 async fn run(command: Command) -> Result<(), Failure> {
     match command {
         Command::Put { key, value, client } => {
             let changes = vec![(key.into(), Some(value.into()))];
-            client.connect::<Table>()?.session().propose(&changes).await?;
+            client.connect::<Store>()?.session().propose(&changes).await?;
         }
         Command::Get { key, client } => {
-            let value = client.connect::<Table>()?.query(&key.into()).await?;
+            let value = client.connect::<Store>()?.query(&key.into()).await?;
             let value = value.ok_or_else(|| Failure::refused("there is no such key"))?;
             say(&String::from_utf8_lossy(&value));
         }
@@ -68,7 +74,7 @@ async fn run(command: Command) -> Result<(), Failure> {
 }
 
 /// Sends the rows through the log, so that every node gets them. Returns their number.
-async fn import(from: &Path, name: &str, client: &Client<Table>) -> Result<u64, Failure> {
+async fn import(from: &Path, name: &str, client: &Client<Store>) -> Result<u64, Failure> {
     let refused =
         |problem: &str| Failure::environment(format!("cannot read {}: {problem}", from.display()));
     let failed = |error: fjall::Error| match matches!(error, fjall::Error::Locked) {
@@ -104,7 +110,7 @@ async fn import(from: &Path, name: &str, client: &Client<Table>) -> Result<u64, 
     Ok(count)
 }
 
-async fn send(session: &Session<Table>, changes: Vec<Change>) -> Result<(), Failure> {
+async fn send(session: &Session<Store>, changes: Vec<Change>) -> Result<(), Failure> {
     let sent = session.propose(&changes).await;
     if let (Err(_), Some((key, _))) = (&sent, changes.first()) {
         eprintln!("the import stops at the key {}", key.escape_ascii());

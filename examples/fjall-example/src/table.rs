@@ -1,66 +1,45 @@
 //! The state machine: a table of keys and values.
 
-use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_rsm::{Admission, Context, Database, SnapshotView, StateMachine};
-
-use crate::store::Store;
+use raft_rsm::rows::{RowMachine, Rows};
+use raft_rsm::{Admission, Context};
 
 /// A key and its new value. The value `None` deletes the key.
 pub(crate) type Change = (Bytes, Option<Bytes>);
 
-#[derive(Default)]
-pub(crate) struct Table(Store);
+pub(crate) struct Table;
 
-impl StateMachine for Table {
+impl RowMachine for Table {
     /// These changes take effect together.
     type Command = Vec<Change>;
     type Response = ();
     type Query = Bytes;
     type Answer = Option<Bytes>;
 
+    fn apply(&self, rows: &mut Rows, _: &Context, changes: Vec<Change>) {
+        for (key, value) in changes {
+            match value {
+                Some(value) => rows.insert(key, value),
+                None => rows.remove(key),
+            };
+        }
+    }
+
+    fn query(&self, rows: &Rows, key: Bytes) -> Option<Bytes> {
+        rows.get(key).map(Bytes::from)
+    }
+
     fn service_name() -> Option<&'static str> {
         Some("fjall-example")
     }
 
     fn admission(&self) -> Admission<Vec<Change>> {
-        Arc::new(|changes| match changes.iter().all(|(key, _)| is_valid(key)) {
+        let is_valid = |(key, _): &Change| (1..=usize::from(u16::MAX)).contains(&key.len());
+        Arc::new(move |changes| match changes.iter().all(is_valid) {
             true => Ok(()),
             false => Err("a key must have 1 to 65,535 bytes".to_owned()),
         })
     }
-
-    fn apply(&mut self, _: &Context, changes: Vec<Change>) {
-        for (key, value) in changes {
-            self.0.pending.insert(key.into(), value.map(Vec::from));
-        }
-    }
-
-    fn query(&self, key: Bytes) -> Option<Bytes> {
-        is_valid(&key).then(|| or_stop(self.0.get(&key)))?.map(Bytes::from)
-    }
-
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        or_stop(self.0.snapshot())
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.0.restore(image)
-    }
-
-    fn database(&mut self) -> Option<&mut dyn Database<Bytes, Option<Bytes>>> {
-        Some(&mut self.0)
-    }
-}
-
-/// fjall panics on any other key.
-fn is_valid(key: &[u8]) -> bool {
-    (1..=usize::from(u16::MAX)).contains(&key.len())
-}
-
-/// A failure of this node's disk must not become an answer. The panic stops only this node.
-fn or_stop<T>(result: io::Result<T>) -> T {
-    result.unwrap_or_else(|error| panic!("the database has failed: {error}"))
 }

@@ -10,7 +10,7 @@ use super::engine::call;
 use super::head::{self, Head};
 use super::overlay::{Overlay, after};
 use super::table::is_group;
-use super::{Batch, Engine, MemoryEngine, Row, Rows};
+use super::{Batch, Engine, MemoryEngine, Row, Rows, damaged};
 use crate::error::is_full;
 use crate::sync::lock;
 
@@ -158,6 +158,7 @@ impl Opened {
             let committed = lock(&self.committed);
             (Arc::clone(&committed.engine), committed.head.totals.of_other_generation())
         };
+        tracing::info!("replacing all rows");
         self.garbage = totals.keys();
         while !self.garbage.is_empty() {
             self.delete_garbage()?;
@@ -181,7 +182,20 @@ impl Opened {
                 self.sync()?;
             }
         }
+        tracing::info!(bytes = self.rows.checked.totals.image_bytes, "replaced all rows");
         Ok(())
+    }
+
+    /// Looks up each row, because a scan does not read all of an engine's indexes and filters.
+    pub(super) fn verify(&self) -> io::Result<()> {
+        let checked = &self.rows.checked;
+        let mut scan = checked.scan(&[], None);
+        while let Some((key, value)) = scan.next()? {
+            if checked.get(&key)? != Some(value) {
+                return Err(damaged("a lookup and a scan find different rows"));
+            }
+        }
+        scan.check_sum(checked.totals)
     }
 
     /// Does one step of the work in the background, and returns the pause until the next one.

@@ -136,6 +136,10 @@ impl<M: RowMachine> Database<M::Query, M::Answer> for RowStore<M> {
         self.opened.save(bookmark)
     }
 
+    fn verify(&mut self) -> io::Result<()> {
+        self.opened.verify()
+    }
+
     fn scrub(&mut self) -> io::Result<Option<Duration>> {
         self.opened.scrub().map(Some)
     }

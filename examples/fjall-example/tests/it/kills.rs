@@ -11,7 +11,8 @@ use test_support::{
     ServiceCluster, SetOnDrop, eventually, is_long, seed, short_or_long, wait_until,
 };
 
-use crate::table::{Change, Table};
+use crate::Store;
+use crate::table::Change;
 
 const VALUE_BYTES: u64 = 16_000;
 const ROWS_PER_COMMAND: u64 = 4;
@@ -23,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(25);
 
 /// The commands go round the rows. Each also adds a receipt, so that overwriting cannot hide a loss.
 struct Writer {
-    session: Session<Table>,
+    session: Session<Store>,
     /// The number of commands that write each row once.
     cycle: u64,
     acknowledged: Mutex<u64>,
@@ -64,7 +65,7 @@ impl Writer {
 
 struct Nodes {
     cluster: ServiceCluster,
-    client: Client<Table>,
+    client: Client<Store>,
     /// For each node, the greatest `VmHWM` of its processes.
     peak_bytes: [u64; 3],
     interrupted_restores: usize,
@@ -78,8 +79,8 @@ impl Nodes {
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         let kibibytes: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
         self.peak_bytes[id - 1] = self.peak_bytes[id - 1].max(kibibytes * 1024);
-        // Only the next process can prove that a kill has hit a restore.
-        self.interrupted_restores += usize::from(node.logged().contains("an interrupted restore"));
+        let count = |text| node.logged().matches(text).count();
+        self.interrupted_restores += count("replacing all rows") - count("replaced all rows");
         self.cluster.kill(id);
     }
 
@@ -142,7 +143,7 @@ fn nodes_lose_no_write_and_need_little_memory() {
             let leader = nodes.cluster.leader();
             let random = mix(seed.wrapping_add(round));
             let follower = (leader + usize::from(random.is_multiple_of(2))) % 3 + 1;
-            // Up to ten seconds for 1 GB, so that a kill hits the deletion or the insertion of rows.
+            // Up to ten seconds for 1 GB, so that a kill hits any part of the restore.
             let delay = Duration::from_micros(random % (state_bytes / 100));
             thread::sleep(delay / 5);
             match round % 5 {

@@ -1,19 +1,24 @@
-//! Tests of the glue, and of the program in real processes.
+//! Tests of the engine, and of the program in real processes.
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod commands;
-mod glue;
+#[path = "../../src/engine.rs"]
+mod engine;
 mod kills;
 mod released;
-#[path = "../../src/store.rs"]
-mod store;
 #[path = "../../src/table.rs"]
 mod table;
 
+use raft_rsm::rows::RowStore;
 use raft_rsm::{Client, Cluster, ConnectOptions};
 use test_support::{ServiceCluster, TIME_LIMIT};
 
-use crate::table::Table;
+type Store = RowStore<table::Table>;
+
+#[test]
+fn engine_passes_the_conformance_test() {
+    raft_rsm::testing::check_engine(tempfile::tempdir().unwrap().path(), engine::Fjall::open);
+}
 
 /// Starts three nodes with the default options.
 fn start() -> ServiceCluster {
@@ -22,7 +27,7 @@ fn start() -> ServiceCluster {
     cluster
 }
 
-fn connect(cluster: &ServiceCluster) -> Client<Table> {
+fn connect(cluster: &ServiceCluster) -> Client<Store> {
     let members: Cluster = cluster.members.parse().unwrap();
     ConnectOptions::new(&members).deadline(TIME_LIMIT).connect()
 }

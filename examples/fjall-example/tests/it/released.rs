@@ -2,7 +2,7 @@
 //!
 //! The archive has the directory of a killed node, whose snapshot is a stub, and a backup of that directory.
 
-use test_support::{ServiceCluster, released};
+use test_support::{ServiceCluster, released, wait_until};
 
 /// Returns a node that is down and has no directory, with the unpacked archive beside it.
 fn with_archive() -> ServiceCluster {
@@ -40,4 +40,39 @@ fn backup_of_the_release_is_restored_completely() {
         .run(&["restore", "--from", "backup", "--data", &data, "--members", &cluster.members])
         .ok();
     assert_opens(&mut cluster);
+}
+
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_and_return_keep_all_rows() {
+    const HOLD: &[&str] = &["--version-max", "1"];
+    let old = released::program("fjall-example");
+    let new = env!("CARGO_BIN_EXE_fjall-example");
+    let mut cluster = ServiceCluster::new(&old, 3, &["--snapshot-log-bytes", "4096"]).init();
+    let mut keys = vec!["k".repeat(65_535), "k".repeat(65_534)];
+    for key in &keys {
+        cluster.run(&["put", key, key]).ok();
+    }
+    for (program, flags) in [(new, HOLD), (&old, HOLD), (new, &[])] {
+        for id in 1..=3 {
+            cluster.kill(id);
+            // Node 2 keeps its place in the log. The others need a snapshot.
+            for _ in 0..if id == 2 { 0 } else { 10 } {
+                let key = format!("{:05}", keys.len()).repeat(1000);
+                cluster.run(&["put", &key, &key]).ok();
+                keys.push(key);
+            }
+            program.clone_into(&mut cluster.program);
+            cluster.restart_with(id, flags);
+            cluster.make_leader(id);
+            for key in &keys {
+                assert!(cluster.run(&["get", key]).ok().text().trim() == key, "node {id}");
+            }
+        }
+    }
+    wait_until("the nodes compare their rows, and agree", || {
+        cluster.run(&["put", "colour", "blue"]).ok();
+        let is_upgraded = cluster.status().iter().all(|node| node["library_version"] == 4);
+        is_upgraded && cluster.run(&["status", "--check"]).code == Some(0)
+    });
 }
