@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::storage::StorageError;
 pub(crate) use self::storage::is_full;
+use crate::quoted::escaped;
 
 /// The reason why a proposed command has no response.
 ///
@@ -422,7 +423,7 @@ pub enum StartError {
     Options(&'static str),
     /// The state machine's own database does not fit the storage: see
     /// [`crate::Database`].
-    #[error("the database of the state machine cannot be used: {problem}")]
+    #[error("the database of the state machine cannot be used: {}", escaped(problem))]
     Database {
         /// The reason.
         problem: String,
@@ -437,20 +438,20 @@ pub enum StopReason {
     #[error("the node was shut down")]
     Shutdown,
     /// The storage failed. The node retries nothing, because the contents of the disk are unknown.
-    #[error("storage failed: {problem}")]
+    #[error("storage failed: {}", escaped(problem))]
     Storage {
         /// The error of the storage.
         problem: String,
     },
     /// This version of the program cannot read a committed entry or a snapshot, or would change their meaning: see
     /// [`crate::Options::accept_change`].
-    #[error("{problem}")]
+    #[error("{}", escaped(problem))]
     Unreadable {
         /// The entry or the snapshot, and the reason.
         problem: String,
     },
     /// The state machine failed.
-    #[error("the state machine failed: {problem}")]
+    #[error("the state machine failed: {}", escaped(problem))]
     Machine {
         /// The error of the state machine.
         problem: String,
@@ -504,10 +505,13 @@ impl From<StorageError> for StopReason {
 /// Returns the text of an error, followed by the texts of its causes, for a log or a terminal. The errors of
 /// this crate report their cause only through [`std::error::Error::source`], and do not repeat it in their
 /// own text.
+///
+/// The result is one line. Line ends and other control characters become escapes such as `\n`, because an error
+/// may quote what a client has sent.
 #[must_use]
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let errors = std::iter::successors(Some(error), |error| (*error).source());
-    errors.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    escaped(&errors.map(ToString::to_string).collect::<Vec<_>>().join(": "))
 }
 
 fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) -> String {

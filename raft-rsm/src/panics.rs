@@ -10,6 +10,7 @@ use std::any::Any;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use crate::quoted::escaped;
 use crate::with_causes;
 
 /// The most characters of a panic's message that a client gets. The message may quote a whole request.
@@ -39,7 +40,7 @@ pub(crate) fn log_and_resume(what: &str, panic: Panic) -> ! {
 /// The panic hook writes only to stderr, which is often not a part of the log.
 #[cold]
 pub(crate) fn log(what: &str, panic: &Panic) {
-    tracing::error!(problem = describe(what, panic), "a panic has ended a task");
+    tracing::error!(problem = %describe(what, panic), "a panic has ended a task");
 }
 
 #[cold]
@@ -48,9 +49,11 @@ pub(crate) fn describe(what: &str, panic: &Panic) -> String {
     format!("{what} has panicked: {message}")
 }
 
+/// Returns the message as one escaped line.
 pub(crate) fn message_of(panic: &Panic) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned())
+    let text = panic.downcast_ref::<&str>().copied();
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .map(escaped)
         .or_else(|| panic.downcast_ref::<io::Error>().map(|error| with_causes(error)))
         .unwrap_or_else(|| "the panic has no message".to_owned())
 }

@@ -1,25 +1,30 @@
-//! Quotes a user-supplied name in a message, so that the name appears as the user typed it.
+//! Escapes the text of users, so that it cannot add a line to a log or control a terminal.
+//!
+//! Backslashes stay as they are, so escaping a text again does not change it. But `tracing` prints a field that is a
+//! string with `Debug`, which doubles them. So log an escaped text with `%`.
 
-use std::fmt::{self, Write};
+use std::fmt;
 
 /// Displays a name in quotes. Unlike `Debug`, this does not escape backslashes, quotes or combining marks
 /// (such marks are common in Hindi and Thai). It escapes only characters that could break or reorder the
-/// line.
+/// line. The format `{:#}` leaves out the quotes.
 #[derive(Debug)]
 pub struct Quoted<'a>(pub &'a str);
 
 impl fmt::Display for Quoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_char('"')?;
-        for c in self.0.chars() {
-            if disturbs_line(c) {
-                write!(f, "{}", c.escape_default())?;
-            } else {
-                f.write_char(c)?;
-            }
-        }
-        f.write_char('"')
+        let quote = if f.alternate() { "" } else { "\"" };
+        write!(f, "{quote}{}{quote}", escaped(self.0))
     }
+}
+
+/// Returns `text` with an escape, such as `\n`, for each character that could break or reorder the line.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut line = String::with_capacity(text.len());
+    for c in text.chars() {
+        if disturbs_line(c) { line.extend(c.escape_default()) } else { line.push(c) }
+    }
+    line
 }
 
 pub(crate) fn disturbs_line(c: char) -> bool {
@@ -38,5 +43,6 @@ mod tests {
             assert_eq!(Quoted(name).to_string(), format!("\"{name}\""));
         }
         assert_eq!(Quoted("a\n\x1b\u{202e}").to_string(), r#""a\n\u{1b}\u{202e}""#);
+        assert_eq!(format!("{:#}", Quoted(&escaped("a\n"))), r"a\n");
     }
 }

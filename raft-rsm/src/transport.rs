@@ -51,6 +51,7 @@ pub use self::tls::{Certificate, Tls, TlsError};
 pub use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::codec::refusal::{NOT_IMPLEMENTED, Symptom};
 use crate::identity::GroupId;
+use crate::quoted::escaped;
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
 /// A node remembers at most this many results of [`Transport::take_foreign_peer`].
@@ -477,7 +478,7 @@ pub trait Connector: Send + Sync + 'static {
 
 /// The node at an address could not be identified.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot identify the node at {address}: {reason}")]
+#[error("cannot identify the node at {address}: {}", escaped(reason))]
 pub struct IdentifyError {
     /// The address that was dialled.
     pub address: String,
@@ -497,7 +498,11 @@ impl IdentifyError {
 #[non_exhaustive]
 pub enum CallError {
     /// The request was not sent. It has no effect, now or later.
-    #[error("{} {to}: {reason}", if Symptom::TlsRefusal.is_in(reason) { "node" } else { "cannot reach node" })]
+    #[error(
+        "{} {to}: {}",
+        if Symptom::TlsRefusal.is_in(reason) { "node" } else { "cannot reach node" },
+        escaped(reason)
+    )]
     NotSent {
         /// The node that was called.
         to: NodeId,
@@ -505,7 +510,7 @@ pub enum CallError {
         reason: String,
     },
     /// The request was sent, but no answer arrived. It may take effect, now or later.
-    #[error("no answer from node {to}: {reason}")]
+    #[error("no answer from node {to}: {}", escaped(reason))]
     MaybeSent {
         /// The node that was called.
         to: NodeId,

@@ -8,17 +8,22 @@
 //! So [`say`] and [`tell`] may drop lines. Print the result of a command with [`print_line`], which
 //! waits and reports an error.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::fmt;
 use std::io::{self, IsTerminal, Write};
+use std::panic::{self, PanicHookInfo};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use raft_rsm::Quoted;
+use raft_rsm::{Quoted, with_causes};
 use serde_json::json;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 #[doc(inline)]
 pub use crate::output::{print_line, size, table};
@@ -178,7 +183,7 @@ pub fn usage(error: &clap::Error) -> ExitCode {
 /// the errors of other programs may contain such characters.
 #[must_use]
 pub fn one_line(message: &str) -> String {
-    message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+    format!("{:#}", Quoted(&message.replace(char::is_control, " ")))
 }
 
 /// Returns a name in quotes, for a message. Unlike `{:?}`, this keeps backslashes, quotes and combining
@@ -189,18 +194,24 @@ pub fn quoted(name: &str) -> String {
 }
 
 /// Logs to stderr. `RUST_LOG` sets the log level, and `default_filter` applies without it. Does
-/// nothing if the program has set up logging already.
+/// not replace a log that the program has set up already.
+///
+/// Each event and each panic takes one line, in which control characters are escaped. A program keeps its own
+/// panic hook, if it has set one.
 pub fn log_to_stderr(default_filter: &str) {
+    escape_panics();
     let is_colourless = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter(default_filter))
         .with_writer(|| Log)
         .with_ansi(io::stderr().is_terminal() && !is_colourless)
+        .fmt_fields(EscapedFields)
         .try_init();
 }
 
 /// Does the same as [`log_to_stderr`], with one JSON object for each line.
 pub fn log_as_json(default_filter: &str) {
+    escape_panics();
     let log = tracing_subscriber::fmt().json().flatten_event(true);
     let installed = log.with_env_filter(filter(default_filter)).with_writer(|| Log).try_init();
     LOGS_JSON.fetch_or(installed.is_ok(), Ordering::Relaxed);
@@ -208,6 +219,43 @@ pub fn log_as_json(default_filter: &str) {
 
 fn filter(default: &str) -> EnvFilter {
     EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default))
+}
+
+struct EscapedFields;
+
+impl FormatFields<'_> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut line: Writer<'_>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        write!(line, "{:#}", Quoted(&text))
+    }
+}
+
+/// Replaces Rust's default panic hook, which prints a message as it is. A message may quote what a client has sent.
+pub(crate) fn escape_panics() {
+    static DONE: Once = Once::new();
+    DONE.call_once(|| {
+        // Taking a hook installs the default one, so the second call returns that.
+        let current = panic::take_hook();
+        let is_default = std::ptr::eq(&raw const *current, &raw const *panic::take_hook());
+        panic::set_hook(if is_default { Box::new(tell_panic) } else { current });
+    });
+}
+
+fn tell_panic(panic: &PanicHookInfo<'_>) {
+    let error = panic.payload().downcast_ref::<io::Error>().map(|error| with_causes(error));
+    let message = panic.payload_as_str().or(error.as_deref()).unwrap_or("the panic has no message");
+    let place = panic.location().map(ToString::to_string).unwrap_or_default();
+    let thread = std::thread::current();
+    let thread = thread.name().unwrap_or("<unnamed>");
+    let mut text = format!("thread '{thread}' panicked at {place}: {:#}", Quoted(message));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        text = format!("{text}\nstack backtrace:\n{backtrace}");
+    }
+    tell(&as_json("ERROR", &text).unwrap_or(text));
+    // The panic may end the process.
+    stderr().finish();
 }
 
 /// Passes the lines of the log to the thread that writes stderr. `tracing` writes each line with
@@ -270,6 +318,41 @@ mod tests {
             std::thread::yield_now();
         }
         assert!(written.lock().unwrap().ends_with(end));
+    }
+
+    /// Runs the test `name` in a child process, which calls `child` instead. Returns its stderr.
+    fn stderr_of(name: &str, child: fn()) -> Option<String> {
+        if std::env::var_os("RAFT_TEST_IS_CHILD").is_some() {
+            assert!(panic::catch_unwind(child).is_err());
+            return None;
+        }
+        let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+        // While the harness captures the output, it has a panic hook of its own.
+        test.args([name, "--nocapture"]).env("RAFT_TEST_IS_CHILD", "1").env_remove("RUST_LOG");
+        Some(String::from_utf8(test.output().unwrap().stderr).unwrap())
+    }
+
+    #[test]
+    fn events_and_panics_are_escaped_once() {
+        let child = || {
+            log_to_stderr("info");
+            tracing::warn!(raw = %"a\n\x1b", escaped = %r"b\n", "c\n");
+            panic!("d\n\x1b");
+        };
+        let Some(log) = stderr_of("events_and_panics_are_escaped_once", child) else { return };
+        let texts = [r"c\n raw=a\n\u{1b} escaped=b\n", "panicked at", r": d\n\u{1b}"];
+        test_support::assert_contains(&log, &texts);
+    }
+
+    #[test]
+    fn panic_hook_of_the_program_is_kept() {
+        let child = || {
+            panic::set_hook(Box::new(|_| io::stderr().write_all(b"own hook").unwrap()));
+            log_as_json("info");
+            panic!("planned");
+        };
+        let Some(log) = stderr_of("panic_hook_of_the_program_is_kept", child) else { return };
+        assert_eq!(log, "own hook");
     }
 
     #[test]

@@ -145,7 +145,7 @@ impl Database {
         let next = file.pages.check_block(page, block).unwrap_or_else(|error| {
             if store.uses(&file) {
                 let error = store.failure(error);
-                tracing::error!(%error, "the check of the database has failed");
+                tracing::error!(error = %raft_rsm::with_causes(&error), "the check of the database has failed");
             }
             None
         });

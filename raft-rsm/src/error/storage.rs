@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::quoted::escaped;
+
 /// An error of a [`crate::Storage`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -18,7 +20,7 @@ pub enum StorageError {
         source: io::Error,
     },
     /// A file does not hold what was written to it.
-    #[error("{} is damaged{}: {problem}", path.display(), position(path, *offset))]
+    #[error("{} is damaged{}: {}", path.display(), position(path, *offset), escaped(problem))]
     Damaged {
         /// The damaged file.
         path: PathBuf,

@@ -131,7 +131,7 @@ impl Groups {
                 if (name.starts_with(EXPORT) || is_deleted(&name))
                     && let Err(error) = fs.remove_all(&dir.join(&name))
                 {
-                    tracing::warn!(path = %dir.join(name).display(), error = with_causes(&error), "cannot remove unused files");
+                    tracing::warn!(path = %dir.join(name).display(), error = %with_causes(&error), "cannot remove unused files");
                 }
             }
         };

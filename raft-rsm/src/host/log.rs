@@ -309,7 +309,7 @@ impl SharedLog {
         flushed.unwrap_or_else(|error| {
             let host = self.identity.node;
             let problem = with_causes(&error);
-            tracing::error!(%host, problem, "the shared log has stopped; check the disk, and restart the host");
+            tracing::error!(%host, %problem, "the shared log has stopped; check the disk, and restart the host");
             self.failure.set(Some(problem));
             self.stop(slot);
             Flushed::Stopped

@@ -71,7 +71,7 @@ pub(super) fn check_and_record(env: &Env, machines: Vec<Starting>) -> Result<(),
     if next != stored
         && let Err(error) = write(&*env.fs, &dir, &next)
     {
-        tracing::warn!(dir = %dir.display(), error = with_causes(&error), "cannot record the shapes of the commands, so the next start may miss a changed program");
+        tracing::warn!(dir = %dir.display(), error = %with_causes(&error), "cannot record the shapes of the commands, so the next start may miss a changed program");
     }
     Ok(())
 }

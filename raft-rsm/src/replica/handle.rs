@@ -14,6 +14,7 @@ use raft_core::{NodeId, Role};
 use crate::deduplication::TableLimits;
 use crate::error::StopReason;
 use crate::options::Options;
+use crate::quoted::escaped;
 use crate::replica::forwarder::Forwarder;
 use crate::replica::intake::{Completion, Intake};
 use crate::replica::metrics::Recorded;
@@ -163,7 +164,7 @@ impl Handle {
     #[cold]
     pub(crate) fn failed(&self, problem: String) -> String {
         let node = self.published.read(|status| status.id);
-        tracing::error!(%node, ?problem, "a request has failed in the code of the service");
+        tracing::error!(%node, problem = %escaped(&problem), "a request has failed in the code of the service");
         lock(&self.metrics).failed_requests += 1;
         problem
     }

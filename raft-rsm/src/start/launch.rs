@@ -96,7 +96,7 @@ impl Start {
             // The start continues in the background. If it fails, the `Raft` handle reports the error.
             Either::Right(((), rest)) => {
                 let rest = rest.inspect_err(move |error| {
-                    tracing::error!(%node, error = with_causes(error), "the start has failed");
+                    tracing::error!(%node, error = %with_causes(error), "the start has failed");
                 });
                 runtime.spawn("start", rest.map(drop).boxed());
             }

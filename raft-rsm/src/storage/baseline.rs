@@ -96,7 +96,7 @@ impl Baseline {
         if let Err(error) = &read
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %path.display(), error = with_causes(&error), "cannot read the baseline, so this program is not compared with the previous one");
+            tracing::warn!(path = %path.display(), error = %with_causes(&error), "cannot read the baseline, so this program is not compared with the previous one");
         }
         read.ok()
     }
@@ -211,7 +211,7 @@ impl BaselineFile {
 
     fn store_name(&self, name: &str) {
         if let Err(error) = service_name::write(&*self.fs, &self.dir, name) {
-            tracing::warn!(dir = %self.dir.display(), error = with_causes(&error), "cannot store the name of the service, so another service could start on this data");
+            tracing::warn!(dir = %self.dir.display(), error = %with_causes(&error), "cannot store the name of the service, so another service could start on this data");
         }
     }
 
@@ -238,7 +238,7 @@ impl BaselineFile {
                 Ok(()) => writes.is_outvoted = baseline.outvoted.is_some(),
                 Err(_) if writes.has_failed => {}
                 Err(error) => {
-                    tracing::warn!(dir = %self.dir.display(), error = with_causes(error), "cannot write the baseline, so the next start may miss a changed program");
+                    tracing::warn!(dir = %self.dir.display(), error = %with_causes(error), "cannot write the baseline, so the next start may miss a changed program");
                 }
             }
             writes.has_failed = written.is_err();

@@ -303,7 +303,7 @@ impl Drop for Unfinished {
         {
             // The next start of the node tries again to remove the file.
             let path = self.temporary.display();
-            tracing::warn!(%path, error = with_causes(&error), "cannot remove an unfinished snapshot");
+            tracing::warn!(%path, error = %with_causes(&error), "cannot remove an unfinished snapshot");
         }
     }
 }

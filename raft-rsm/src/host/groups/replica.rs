@@ -454,7 +454,7 @@ impl Replica {
         let lacks_source = self.progress.read(|it| it.lacked_source);
         let mut state = lock(&self.state);
         if state.problem.as_ref() != Some(&problem) {
-            tracing::error!(group = %self.group, problem, "cannot start a replica");
+            tracing::error!(group = %self.group, %problem, "cannot start a replica");
         }
         state.problem = Some(problem);
         state.concern = if lacks_source { Concern::Damaged } else { Concern::Stopped };

@@ -151,7 +151,7 @@ impl ReplicaStorage {
         let removed =
             [IDENTITY, SYNC_MARKER, SERVICE, BASELINE, LOCK].into_iter().try_for_each(remove);
         if let Err(error) = removed.and_then(|()| fs.remove_all(&dir.join(LOG))) {
-            tracing::warn!(%group, error = with_causes(&error), "cannot remove the log of a restored backup");
+            tracing::warn!(%group, error = %with_causes(&error), "cannot remove the log of a restored backup");
         }
         Ok(())
     }

@@ -172,7 +172,7 @@ impl Drop for Writer {
             && let Err(error) = self.storage.log.env.fs.remove(path)
         {
             // The replica retries the removal when it next starts.
-            tracing::warn!(path = %path.display(), error = with_causes(&error), "cannot remove an unfinished snapshot");
+            tracing::warn!(path = %path.display(), error = %with_causes(&error), "cannot remove an unfinished snapshot");
         }
     }
 }

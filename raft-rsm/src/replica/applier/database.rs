@@ -189,7 +189,7 @@ impl Applier {
             Err(error) if is_full(&error) && self.commits.is_some() => {
                 if self.commits.as_ref().is_some_and(|commits| !commits.is_full) {
                     tracing::warn!(
-                        error = with_causes(&error),
+                        error = %with_causes(&error),
                         "the disk has no room for the database; free some space"
                     );
                 }

@@ -422,7 +422,7 @@ impl Io {
                 && let Err(error) = write.await
                 && !matches!(error, StorageError::Stopped)
             {
-                tracing::warn!(error = with_causes(&error), "the last write has failed");
+                tracing::warn!(error = %with_causes(&error), "the last write has failed");
             }
             if let Some(check) = &mut self.check {
                 check.await;

@@ -218,7 +218,7 @@ impl StartingMachine {
     pub(crate) fn close(&mut self) {
         self.bookmark = None;
         if let Err(error) = self.machine.open(None) {
-            tracing::warn!(error = with_causes(&error), "cannot close the database");
+            tracing::warn!(error = %with_causes(&error), "cannot close the database");
         }
     }
 }

@@ -220,7 +220,7 @@ impl Receiving {
                         }
                         Err(Ended::Full(error)) => {
                             if !mem::replace(&mut over.was_full, true) {
-                                tracing::warn!(node = %self.id, image_bytes, error, "{NO_ROOM}");
+                                tracing::warn!(node = %self.id, image_bytes, %error, "{NO_ROOM}");
                             }
                             self.refuse_for_room(name, &mut over);
                         }
@@ -423,7 +423,7 @@ impl Receiving {
             match self.blocking(move || Ok(store_stub(&*storage, meta)?)).await {
                 Err(Ended::Full(error)) => {
                     if !mem::replace(&mut was_full, true) {
-                        tracing::warn!(node = %self.id, error, "{NO_ROOM}");
+                        tracing::warn!(node = %self.id, %error, "{NO_ROOM}");
                     }
                     self.runtime.sleep(WRITE_AGAIN).await;
                 }

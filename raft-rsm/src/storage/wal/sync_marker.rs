@@ -150,7 +150,7 @@ impl MarkerFile {
                 if let Ok(Err(error)) = synced {
                     // Unlike a failed sync of the log, this failure is harmless. No acknowledged data depends
                     // on this sync, and the next write of the marker replaces the whole file.
-                    tracing::warn!(path = %path.display(), error = with_causes(&error), "cannot sync");
+                    tracing::warn!(path = %path.display(), error = %with_causes(&error), "cannot sync");
                 }
             }
         };

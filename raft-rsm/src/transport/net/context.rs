@@ -175,8 +175,8 @@ impl Context {
             return;
         }
         match is_ordinary {
-            true => tracing::info!(error, "a stream has ended"),
-            false => tracing::warn!(error, "a stream has failed"),
+            true => tracing::info!(%error, "a stream has ended"),
+            false => tracing::warn!(%error, "a stream has failed"),
         }
         logged.truncate(STREAM_ERRORS_MAX - 1);
         logged.push_front(error);

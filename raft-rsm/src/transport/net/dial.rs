@@ -89,7 +89,7 @@ impl DialError {
         if error.kind() != io::ErrorKind::PermissionDenied {
             return DialError::unreachable(address, error);
         }
-        DialError(Failure::Denied(Cause::Plain), format!("{address}: {error}"))
+        DialError(Failure::Denied(Cause::Plain), format!("{address}: {}", with_causes(error)))
     }
 
     fn stopped() -> DialError {

@@ -22,7 +22,7 @@ use super::security::{Cause, Denial};
 use crate::codec::refusal::NO_DATA;
 use crate::sync::{OnDrop, lock};
 use crate::transport::{FOREIGN_PEERS_MAX, PortAccess};
-use crate::{ClusterId, Identity, Incarnation, Principal};
+use crate::{ClusterId, Identity, Incarnation, Principal, with_causes};
 
 /// The wait after a failed accept. The usual cause is too many open files, which is temporary.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -48,7 +48,7 @@ pub(crate) async fn accept_connections(endpoint: Arc<Endpoint>, listener: Arc<Pa
             }
             Err(_) if has_ended() => return,
             Err(error) => {
-                tracing::warn!(me = %endpoint.identity.node, %error, "cannot accept a connection");
+                tracing::warn!(me = %endpoint.identity.node, error = %with_causes(&error), "cannot accept a connection");
                 context.runtime.sleep(ACCEPT_AGAIN).await;
             }
         }
@@ -94,7 +94,7 @@ fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &Re
     let me = endpoint.identity.node;
     let from = connection.peer_address;
     match error {
-        ReadError::Io(error) => {
+        ReadError::Io(_) => {
             tracing::debug!(%me, ?from, %error, "the connection of {whose} has ended");
         }
         // The TLS code has already logged the invalid certificate.
@@ -129,7 +129,7 @@ async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hel
     context.counters.failed_handshakes.add(1);
     if endpoint.context.may_warn("no handshake") {
         let me = endpoint.identity.node;
-        tracing::warn!(%me, ?from, error, "closed a connection without a valid handshake; if a health check or a browser has connected, point it at the HTTP port");
+        tracing::warn!(%me, ?from, %error, "closed a connection without a valid handshake; if a health check or a browser has connected, point it at the HTTP port");
     }
     None
 }

@@ -289,7 +289,7 @@ impl Link {
         let error = error.to_string();
         if !last.contains(&error) {
             let me = endpoint.identity.node;
-            tracing::warn!(%me, peer = %self.peer, error, "cannot connect; trying again");
+            tracing::warn!(%me, peer = %self.peer, %error, "cannot connect; trying again");
             last.truncate(ADDRESSES_MAX - 1);
             last.push_front(error);
         }

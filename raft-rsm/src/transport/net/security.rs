@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use raft_core::NodeId;
 
 use super::batch::WriteBatch;
+use crate::quoted::escaped;
 use crate::transport::PortAccess;
 use crate::{Principal, TlsStatus};
 
@@ -106,11 +107,7 @@ impl From<Denial> for io::Error {
 /// Shortens a text that the other side of a connection has sent, and escapes its control characters. Otherwise
 /// that side could forge lines in this node's log output.
 pub(crate) fn one_line(text: &str) -> String {
-    let mut line = String::new();
-    for c in text.chars().take(REASON_CHARS_MAX) {
-        if c.is_control() { line.extend(c.escape_default()) } else { line.push(c) }
-    }
-    line
+    escaped(&String::from_iter(text.chars().take(REASON_CHARS_MAX)))
 }
 
 /// The kind of a [`Denial`]. The status counts the denials of each kind.

@@ -15,6 +15,7 @@ use super::connection::Connection;
 use super::context::Context;
 use super::queue::BatchQueue;
 use crate::runtime::yield_now;
+use crate::with_causes;
 
 /// The approximate maximum size of one write, in bytes. A single frame may be longer.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -127,7 +128,7 @@ impl<'a, T> FrameWriter<'a, T> {
         let frames = std::mem::take(&mut self.frames);
         let bytes = self.batch.remaining();
         if let Err(error) = self.connection.write(&mut self.batch, limits.write_timeout).await {
-            tracing::debug!(peer = ?self.connection.peer_address, %error, "cannot write");
+            tracing::debug!(peer = ?self.connection.peer_address, error = %with_causes(&error), "cannot write");
             self.context.log_stream_error(&error);
             return false;
         }

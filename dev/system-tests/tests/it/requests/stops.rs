@@ -18,6 +18,8 @@ use raft_rsm::{
 use test_cluster::{Kind, Site, on_each_kind};
 use test_support::{eventually, free_members};
 
+use crate::logs::{has_line, record_logs};
+
 /// The replica whose machine panics.
 const VICTIM: u64 = 3;
 
@@ -56,7 +58,7 @@ impl Trap {
         let is_set = *self.0.lock().unwrap() == Some(place);
         if is_set {
             // The hook would take long for its backtrace.
-            std::panic::resume_unwind(Box::new(format!("planted in {place:?}")));
+            std::panic::resume_unwind(Box::new(format!("planted in {place:?}\n\x1b")));
         }
     }
 }
@@ -199,6 +201,7 @@ fn try_restart(site: &mut Site<Trapped>) -> Result<(), String> {
 
 /// Restarts the victim with each panic in turn, and then without it.
 fn stops_only_the_victim(site: &mut Site<Trapped>, trap: &Trap, places: &[In]) {
+    record_logs();
     for &place in places {
         trap.set(Some(place));
         let problem = try_restart(site).err().unwrap_or_else(|| {
@@ -214,6 +217,8 @@ fn stops_only_the_victim(site: &mut Site<Trapped>, trap: &Trap, places: &[In]) {
             block_on(victim.stopped()).to_string()
         });
         assert!(problem.contains("panicked"), "{place:?}: {problem}");
+        assert!(problem.contains(&format!(r"{place:?}\n\u{{1b}}")), "{problem:?}");
+        assert!(!has_line(&[&format!("planted in {place:?} ")]), "the log has a raw line end");
         block_on(site.client.session().propose(&())).unwrap();
         trap.set(None);
         site.restart(VICTIM);

@@ -522,7 +522,7 @@ impl Snapshots {
 }
 
 fn warn_of_full_disk(error: Option<String>, state: &State) {
-    tracing::warn!(node = %state.node.id(), error, "the disk has no room for a snapshot; free some space");
+    tracing::warn!(node = %state.node.id(), error = error.map(tracing::field::display), "the disk has no room for a snapshot; free some space");
 }
 
 #[cfg(test)]

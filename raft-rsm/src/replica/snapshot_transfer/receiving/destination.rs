@@ -132,7 +132,7 @@ impl Destination {
 /// This is no warning, because a restorer may decline on purpose.
 fn log_declined(error: &io::Error) {
     tracing::info!(
-        error = with_causes(error),
+        error = %with_causes(error),
         "the restorer has declined the snapshot, so `restore` reads it"
     );
 }

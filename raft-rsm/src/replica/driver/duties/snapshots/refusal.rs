@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::quoted::escaped;
 use crate::replica::driver::state::State;
 use crate::status::SnapshotRefusal;
 use crate::user_types::state::UnfitState;
@@ -29,7 +30,7 @@ impl Refusal {
         let pause = earlier.map_or(PAUSE_MIN, |earlier| PAUSE_MAX.min(earlier.pause * 2));
         let report = SnapshotRefusal {
             state_type: unfit.state_type.to_owned(),
-            problem: unfit.problem.to_string(),
+            problem: escaped(&unfit.problem.to_string()),
             room_bytes,
         };
         let refusal = Refusal { report, pause, retry_at: state.after(pause) };

@@ -7,6 +7,7 @@
 use raft_core::Term;
 
 use crate::deduplication::nanos;
+use crate::quoted::escaped;
 use crate::replica::applier::Work;
 use crate::replica::driver::peer_message::SupportedVersions;
 use crate::replica::driver::state::{Action, State};
@@ -86,9 +87,10 @@ impl Trial {
 
     pub(super) fn end(&mut self, result: Result<(), String>, state: &State) {
         let Some(trial) = &mut self.0 else { return };
+        let result = result.map_err(|problem| escaped(&problem));
         if let Err(problem) = &result {
             tracing::error!(
-                node = %state.node.id(), version = trial.target.machine, problem,
+                node = %state.node.id(), version = trial.target.machine, %problem,
                 "the trial of a migration has failed, so its version does not come into force; roll out a \
                  corrected program, or mend the data and restart this node"
             );
