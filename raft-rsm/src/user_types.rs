@@ -10,6 +10,7 @@
 //! | [`containers`] | tells sets from lists |
 //! | [`fingerprint`] | the checksums by which the replicas recognize a repeated command |
 //! | [`remedy`] | the advice in errors about the user's types |
+//! | [`row`] | the bytes of a value that a state machine stores |
 //! | [`shape`] | finds the edits of a type that would misread stored data |
 //! | [`state`] | the snapshot image of a state that implements `Serialize` and `Deserialize` |
 
@@ -20,6 +21,7 @@ mod containers;
 pub(crate) mod encode;
 pub(crate) mod fingerprint;
 pub(crate) mod remedy;
+pub(crate) mod row;
 pub(crate) mod self_describing;
 pub(crate) mod shape;
 pub(crate) mod state;

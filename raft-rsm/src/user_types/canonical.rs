@@ -4,6 +4,8 @@
 //! repeated commands, so they need a form in which equal values have equal bytes. That form is postcard's, except that
 //! a sum of hashes replaces the items of each map or set with more than one item. It cannot be decoded.
 //!
+//! A stored row must stay readable, so [`sorted`] only sorts the items of hash tables.
+//!
 //! Invariants:
 //!
 //! - The form never changes, because nodes of different releases compare it, and baselines store its checksums.
@@ -21,32 +23,45 @@ use std::ops::Range;
 
 use postcard::{Error, Result};
 use serde::Serialize;
-use serde::ser::{self, Serializer};
+use serde::ser::{self, SerializeMap, Serializer};
 
-use super::containers::{is_list, is_set};
+use super::containers::{is_hash_table, is_list, is_set};
 use super::encode::Append;
-use super::self_describing::{self, sorting_all_sets};
+use super::self_describing::{self, sorting_all_sets, sorting_hash_tables};
 
 /// Appends the canonical form of `value`. Returns whether the form has ignored an order.
 #[inline]
 pub(super) fn append<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<bool> {
     let ignores_order = Cell::new(false);
-    Writer { bytes, ignores_order: &ignores_order, type_name: "" }.part(value)?;
+    Writer::<false> { bytes, ignores_order: &ignores_order, type_name: "" }.part(value)?;
     Ok(ignores_order.get())
 }
 
-struct Writer<'a> {
+/// Returns postcard's bytes for `value`, in which the items of each hash table are sorted by their bytes.
+#[inline]
+pub(super) fn sorted<T: Serialize>(value: &T) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    Writer::<true> { bytes: &mut bytes, ignores_order: &Cell::new(false), type_name: "" }
+        .part(value)?;
+    Ok(bytes)
+}
+
+struct Writer<'a, const SORTS: bool> {
     bytes: &'a mut Vec<u8>,
     ignores_order: &'a Cell<bool>,
     /// The type whose `Serialize` has got this writer.
     type_name: &'static str,
 }
 
-impl<'a> Writer<'a> {
+impl<'a, const SORTS: bool> Writer<'a, SORTS> {
     #[inline]
     fn part<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<()> {
         let ignores_order = self.ignores_order;
-        part.serialize(Writer { bytes: self.bytes, ignores_order, type_name: type_name::<T>() })
+        part.serialize(Writer::<SORTS> {
+            bytes: self.bytes,
+            ignores_order,
+            type_name: type_name::<T>(),
+        })
     }
 
     #[inline]
@@ -56,7 +71,7 @@ impl<'a> Writer<'a> {
 
     /// Begins a variant with content.
     #[inline]
-    fn variant(mut self, index: u32) -> Result<Writer<'a>> {
+    fn variant(mut self, index: u32) -> Result<Self> {
         self.postcard().serialize_u32(index).map(|()| self)
     }
 
@@ -64,19 +79,21 @@ impl<'a> Writer<'a> {
     fn collection(
         mut self,
         len: Option<usize>,
-        is_unordered: impl FnOnce() -> bool,
-    ) -> Result<Collection<'a>> {
+        name: &str,
+        is_unordered: impl FnOnce(&str) -> bool,
+    ) -> Result<Collection<'a, SORTS>> {
         let len = len.ok_or(Error::SerializeSeqLengthUnknown)?;
         self.postcard().serialize_u64(len as u64)?;
-        let sum = (len > 1 && is_unordered()).then_some(0);
+        let is_unordered = len > 1 && if SORTS { is_hash_table(name) } else { is_unordered(name) };
+        let sum = is_unordered.then_some(0);
         let start = self.bytes.len();
-        Ok(Collection { start, sum, last: start..start, writer: self })
+        Ok(Collection { start, sum, last: start..start, items: Vec::new(), writer: self })
     }
 }
 
 /// A sequence or a map that has not ended yet.
-struct Collection<'a> {
-    writer: Writer<'a>,
+struct Collection<'a, const SORTS: bool> {
+    writer: Writer<'a, SORTS>,
     /// The offset of the first item.
     start: usize,
     /// The sum of the items' hashes. `None` if the items keep their order.
@@ -84,9 +101,11 @@ struct Collection<'a> {
     /// The latest item, which `sum` lacks. The processor would stall if it read bytes right after writing them. At
     /// first the range is empty, and so has the hash 0.
     last: Range<usize>,
+    /// The items to sort, with offsets from `start`. With `SORTS`, they take the place of the sum.
+    items: Vec<Range<usize>>,
 }
 
-impl Collection<'_> {
+impl<const SORTS: bool> Collection<'_, SORTS> {
     /// Completes an item with `part`, which is the value of a map's entry or a whole element.
     #[inline]
     fn end_item<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<()> {
@@ -94,14 +113,23 @@ impl Collection<'_> {
         if let Some(sum) = &mut self.sum {
             let item = self.last.end..self.writer.bytes.len();
             let previous = mem::replace(&mut self.last, item);
-            *sum = sum.wrapping_add(hash(&self.writer.bytes[previous]));
+            match SORTS {
+                true => self.items.push(self.last.start - self.start..self.last.end - self.start),
+                false => *sum = sum.wrapping_add(hash(&self.writer.bytes[previous])),
+            }
         }
         Ok(())
     }
 
     #[inline]
-    fn finish(self) -> Result<()> {
-        if let Some(sum) = self.sum {
+    fn finish(mut self) -> Result<()> {
+        if SORTS && self.sum.is_some() {
+            let unsorted = self.writer.bytes.split_off(self.start);
+            self.items.sort_unstable_by_key(|item| &unsorted[item.clone()]);
+            for item in self.items {
+                self.writer.bytes.extend_from_slice(&unsorted[item]);
+            }
+        } else if let Some(sum) = self.sum {
             let sum = sum.wrapping_add(hash(&self.writer.bytes[self.last]));
             self.writer.ignores_order.set(true);
             self.writer.bytes.truncate(self.start);
@@ -109,6 +137,11 @@ impl Collection<'_> {
         }
         Ok(())
     }
+}
+
+fn exact_len(items: &impl Iterator) -> Option<usize> {
+    let (least, most) = items.size_hint();
+    most.filter(|most| *most == least)
 }
 
 /// Hashes one item. A CRC would not do, because it is linear: two entries that swap their values could keep their sum.
@@ -134,14 +167,14 @@ macro_rules! like_postcard {
     };
 }
 
-impl<'a> Serializer for Writer<'a> {
+impl<'a, const SORTS: bool> Serializer for Writer<'a, SORTS> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Collection<'a>;
+    type SerializeSeq = Collection<'a, SORTS>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
-    type SerializeMap = Collection<'a>;
+    type SerializeMap = Collection<'a, SORTS>;
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
@@ -186,6 +219,9 @@ impl<'a> Serializer for Writer<'a> {
         if name != self_describing::NAME {
             return self.part(value);
         }
+        if SORTS {
+            return sorting_hash_tables(|| self.part(value));
+        }
         let (written, has_sorted_more) = sorting_all_sets(|| self.part(value));
         self.ignores_order.update(|ignores| ignores || has_sorted_more);
         written
@@ -203,17 +239,15 @@ impl<'a> Serializer for Writer<'a> {
     }
 
     #[inline]
-    fn serialize_seq(self, len: Option<usize>) -> Result<Collection<'a>> {
+    fn serialize_seq(self, len: Option<usize>) -> Result<Collection<'a, SORTS>> {
         let name = self.type_name;
-        self.collection(len, || !is_list(name))
+        self.collection(len, name, |name| !is_list(name))
     }
 
     #[inline]
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<()> {
         let mut items = items.into_iter();
-        let (least, most) = items.size_hint();
-        let len = most.filter(|most| *most == least);
-        let mut collection = self.collection(len, || is_set(type_name::<I>()))?;
+        let mut collection = self.collection(exact_len(&items), type_name::<I>(), is_set)?;
         match collection.sum {
             None => items.try_for_each(|item| collection.writer.part(&item))?,
             Some(_) => items.try_for_each(|item| collection.end_item(&item))?,
@@ -237,8 +271,20 @@ impl<'a> Serializer for Writer<'a> {
     }
 
     #[inline]
-    fn serialize_map(self, len: Option<usize>) -> Result<Collection<'a>> {
-        self.collection(len, || true)
+    fn serialize_map(self, len: Option<usize>) -> Result<Collection<'a, SORTS>> {
+        let name = self.type_name;
+        self.collection(len, name, |_| true)
+    }
+
+    #[inline]
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> Result<()> {
+        let mut entries = entries.into_iter();
+        let mut map = self.collection(exact_len(&entries), type_name::<I>(), |_| true)?;
+        entries.try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
+        map.finish()
     }
 
     #[inline]
@@ -261,7 +307,7 @@ impl<'a> Serializer for Writer<'a> {
 macro_rules! in_order {
     ($($trait:ident::$method:ident($($key:ty)?),)*) => {
         $(
-            impl ser::$trait for Writer<'_> {
+            impl<const SORTS: bool> ser::$trait for Writer<'_, SORTS> {
                 type Ok = ();
                 type Error = Error;
 
@@ -287,7 +333,7 @@ in_order! {
     SerializeStructVariant::serialize_field(&'static str),
 }
 
-impl ser::SerializeSeq for Collection<'_> {
+impl<const SORTS: bool> ser::SerializeSeq for Collection<'_, SORTS> {
     type Ok = ();
     type Error = Error;
 
@@ -302,7 +348,7 @@ impl ser::SerializeSeq for Collection<'_> {
     }
 }
 
-impl ser::SerializeMap for Collection<'_> {
+impl<const SORTS: bool> SerializeMap for Collection<'_, SORTS> {
     type Ok = ();
     type Error = Error;
 

@@ -18,6 +18,10 @@ const LISTS: [&str; 8] = [
     "tinyvec::",
 ];
 
+/// The modules of hash tables whose order means nothing.
+const HASH_TABLES: [&str; 5] =
+    ["dashmap::", "hashbrown::", "im::hash::", "imbl::hash::", "std::collections::hash::"];
+
 /// Types that pass the serialization on to their first parameter, or that iterate over it.
 const WRAPPERS: [&str; 7] = [
     "alloc::borrow::",
@@ -51,6 +55,17 @@ pub(super) fn is_set(name: &str) -> bool {
 
 fn names_set(path: &str) -> bool {
     path.ends_with("Set") || path.contains("::hash::") || path.starts_with("hashbrown::")
+}
+
+/// Returns whether a type is certainly a hash table, so that sorting its items cannot change a stored value. An
+/// iterator does not count, because a list of the keys may belong to a second list of the values.
+#[inline]
+pub(super) fn is_hash_table(name: &str) -> bool {
+    let is_table = |path: &str| {
+        (path.ends_with("Map") || path.ends_with("Set"))
+            && HASH_TABLES.iter().any(|it| path.starts_with(it))
+    };
+    !name.starts_with("&alloc::vec::Vec<") && is_table(container(name))
 }
 
 /// Returns whether a type that calls `serialize_seq` is a known list.

@@ -127,6 +127,11 @@ pub(super) fn sorting_all_sets<T>(write: impl FnOnce() -> T) -> (T, bool) {
     (written, sorting == Sorting::Canonical { has_sorted_more: true })
 }
 
+/// Calls `write`, during which the wrapper also sorts the hash sets of other crates.
+pub(super) fn sorting_hash_tables<T>(write: impl FnOnce() -> T) -> T {
+    with_sorting(Sorting::Row, write).0
+}
+
 fn with_sorting<T>(sorting: Sorting, write: impl FnOnce() -> T) -> (T, Sorting) {
     let before = SORTING.replace(sorting);
     let _restore = OnDrop(move || SORTING.set(before));

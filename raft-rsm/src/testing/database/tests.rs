@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::versions::{decode_row, encode_row};
+use crate::user_types::row::{decode_row, encode_row};
 use crate::{Since, SnapshotView};
 
 #[derive(Default, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::ser::{self, Serializer};
 
 use super::SOME;
-use crate::user_types::containers::{container, is_list, is_set};
+use crate::user_types::containers::{container, is_hash_table, is_list, is_set};
 use crate::user_types::encode::SerdeError;
 use crate::versions::ABSENT;
 
@@ -21,6 +21,8 @@ pub(super) enum Sorting {
     Nothing,
     /// Maps, and the sets whose name is certain and ends in `HashSet`.
     Stored,
+    /// Like `Stored`, and all other known hash sets.
+    Row,
     /// Maps and all sets. These bytes are only compared, so it does no harm if a list is taken for a set.
     Canonical {
         has_sorted_more: bool,
@@ -93,14 +95,15 @@ impl Collection<'_> {
         Collection { to_sort: (self.encoder.sorting != Sorting::Nothing).then(Vec::new), ..self }
     }
 
-    /// Sorts a set that is stored unsorted, if the encoder writes the canonical form.
-    fn canonical_if(self, is_set: impl FnOnce() -> bool) -> Self {
+    /// Sorts a set that is stored unsorted, if the encoder writes the canonical form or a row.
+    fn sorted_if(self, name: &str, is_set: fn(&str) -> bool) -> Self {
         match &mut self.encoder.sorting {
-            Sorting::Canonical { has_sorted_more } if is_set() => {
+            Sorting::Canonical { has_sorted_more } if is_set(name) => {
                 *has_sorted_more = true;
                 self.unordered()
             }
-            Sorting::Canonical { .. } | Sorting::Stored | Sorting::Nothing => self,
+            Sorting::Row if is_hash_table(name) => self.unordered(),
+            Sorting::Canonical { .. } | Sorting::Row | Sorting::Stored | Sorting::Nothing => self,
         }
     }
 
@@ -232,7 +235,7 @@ impl<'e> Serializer for &'e mut Encoder {
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Collection<'e>, SerdeError> {
         let name = self.type_name;
-        Ok(self.array()?.canonical_if(|| !is_list(name)))
+        Ok(self.array()?.sorted_if(name, |name| !is_list(name)))
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
@@ -240,7 +243,7 @@ impl<'e> Serializer for &'e mut Encoder {
         let name = type_name::<I>();
         let mut array = match container(name).ends_with("HashSet") {
             true => array.unordered(),
-            false => array.canonical_if(|| is_set(name)),
+            false => array.sorted_if(name, is_set),
         };
         items.into_iter().try_for_each(|item| array.element(&item))?;
         array.finish()
