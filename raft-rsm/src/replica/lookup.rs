@@ -36,7 +36,7 @@ pub(crate) fn refusal_to_check(
     known: Deduplicated<'_>,
 ) -> Result<Option<String>, String> {
     match known {
-        Deduplicated::Not => admitted.map(|()| None),
+        Deduplicated::Not | Deduplicated::Following(_) => admitted.map(|()| None),
         Deduplicated::InSession(_) | Deduplicated::ByName(..) => Ok(admitted.err()),
     }
 }

@@ -132,7 +132,9 @@ pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
 pub(crate) fn fingerprints_for(known: Deduplicated<'_>, command: &impl Serialize) -> Fingerprints {
     match known {
         Deduplicated::ByName(..) => Fingerprints::of(command),
-        Deduplicated::Not | Deduplicated::InSession(_) => Fingerprints::default(),
+        Deduplicated::Not | Deduplicated::InSession(_) | Deduplicated::Following(_) => {
+            Fingerprints::default()
+        }
     }
 }
 

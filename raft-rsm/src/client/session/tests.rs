@@ -58,7 +58,7 @@ impl Replica {
         }
         assert_eq!(kind, Kind::ProposeInSession);
         let (request, command) = protocol::read_first::<SessionRequest>(body).expect("a request");
-        match self.sessions.request(request, Duration::ZERO) {
+        match self.sessions.request(request, false, Duration::ZERO) {
             Turn::First => {
                 self.carried_out.push(protocol::read(1, command).expect("a command"));
                 let answer = self.carried_out.len() as u64;

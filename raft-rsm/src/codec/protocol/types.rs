@@ -37,7 +37,9 @@ impl Kind {
     /// Returns `None` unless a client puts a value of the state machine into such a request.
     pub(crate) fn exchange(self) -> Option<Exchange> {
         match self {
-            Kind::Propose | Kind::ProposeInSession | Kind::ProposeOnce => Some(Exchange::Command),
+            Kind::Propose | Kind::ProposeInSession | Kind::ProposeOnce | Kind::Round => {
+                Some(Exchange::Command)
+            }
             Kind::Query(_) | Kind::QueryWhenReady | Kind::Subscribe => Some(Exchange::Query),
             Kind::Status
             | Kind::Change

@@ -131,7 +131,7 @@ mod tests {
             _ => {
                 let answered_below = sequence.saturating_sub((kind / 64).into());
                 let request = SessionRequest { session, sequence, answered_below };
-                (table.request(request, time), AnswerKey::Session(session, sequence))
+                (table.request(request, false, time), AnswerKey::Session(session, sequence))
             }
         };
         if turn == Turn::First {

@@ -22,7 +22,7 @@ fn opened(sessions: &mut Sessions, index: u64, at: u64) -> SessionId {
 
 /// Applies the command if it has arrived for the first time, with `answer` as its response.
 fn carry_out(sessions: &mut Sessions, request: SessionRequest, at: u64, answer: &[u8]) -> Turn {
-    let turn = sessions.request(request, seconds(at));
+    let turn = sessions.request(request, false, seconds(at));
     if turn == Turn::First {
         let place = AnswerKey::Session(request.session, request.sequence);
         sessions.answered(place, Some(answer));
@@ -69,10 +69,10 @@ fn session_limits_its_commands_in_flight() {
     let id = opened(&mut sessions, 1, 0);
     let too_many = || Turn::Refused(SessionRefusal::TooMany);
     for beyond in [IN_FLIGHT_MAX, u64::MAX] {
-        assert_eq!(sessions.request(request(id, beyond, 0), seconds(0)), too_many());
+        assert_eq!(sessions.request(request(id, beyond, 0), false, seconds(0)), too_many());
     }
-    assert_eq!(sessions.request(request(id, IN_FLIGHT_MAX - 1, 0), seconds(0)), Turn::First);
-    assert_eq!(sessions.request(request(id, IN_FLIGHT_MAX, 1), seconds(0)), Turn::First);
+    assert_eq!(sessions.request(request(id, IN_FLIGHT_MAX - 1, 0), false, seconds(0)), Turn::First);
+    assert_eq!(sessions.request(request(id, IN_FLIGHT_MAX, 1), false, seconds(0)), Turn::First);
 }
 
 #[test]
