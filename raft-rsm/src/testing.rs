@@ -3,8 +3,9 @@
 //! The modules are conformance suites for [`Storage`](crate::Storage),
 //! [`Streams`](crate::transport::Streams), [`Transport`](crate::transport::Transport) and
 //! [`Runtime`](crate::Runtime). Run them on your own implementations. [`while_in_force`], [`to_bytes_in`] and
-//! [`from_bytes_in`] help to test a state machine that has several versions, and [`check_database`] tests a
-//! state machine that has its own database. [`shape_of`] lets a test notice each edit of a stored type.
+//! [`from_bytes_in`] help to test a state machine that has several versions. [`check_engine`] tests a key/value
+//! engine, and [`check_database`] a state machine that has its own database. [`shape_of`] lets a test notice each edit
+//! of a stored type.
 //!
 //! The time limits of the suites only end a check that hangs. They leave out the time in which the process stands
 //! still, as on a busy machine. If your own code fails a call or closes a connection after a timeout, make that
@@ -15,6 +16,7 @@ mod channel;
 mod cluster;
 mod counter;
 mod database;
+mod engine;
 #[cfg(test)]
 pub(crate) mod fakes;
 mod rules;
@@ -30,5 +32,6 @@ pub use self::cluster::TestCluster;
 #[doc(hidden)]
 pub use self::counter::Counter;
 pub use self::database::check_database;
+pub use self::engine::check_engine;
 pub use crate::user_types::shape::text::shape_of;
 pub use crate::versions::{from_bytes_in, to_bytes_in, while_in_force};

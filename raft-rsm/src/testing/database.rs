@@ -3,7 +3,7 @@
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 
 mod commits;
-mod files;
+pub(super) mod files;
 mod restores;
 mod run;
 
@@ -18,7 +18,7 @@ use crate::versions::{FIRST, read_in, while_in_force, write_in};
 use crate::{Context, StateMachine, wire};
 
 /// How long the background threads of a closed database may still hold its lock.
-const RELEASE_WAIT: Duration = Duration::from_secs(5);
+pub(super) const RELEASE_WAIT: Duration = Duration::from_secs(5);
 
 /// Checks that a state machine follows the rules of [`Database`](crate::Database). For a machine without a
 /// `Database`, checks the rules of [`StateMachine::saved_bookmark`] and [`StateMachine::save_with_bookmark`].

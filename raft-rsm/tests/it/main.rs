@@ -10,6 +10,7 @@ mod fakes;
 mod layers;
 mod metrics_table;
 mod planted;
+mod rows;
 mod runtimes;
 mod scenarios;
 mod storage_blocks;

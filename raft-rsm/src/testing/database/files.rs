@@ -23,7 +23,7 @@ enum Item {
 ///
 /// The threads of an engine may change its files meanwhile, and no crash leaves a mixture of earlier and later
 /// files. So the folder is read until two readings in a row are equal.
-pub(super) fn copy(from: &Path, to: &Path) {
+pub(in crate::testing) fn copy(from: &Path, to: &Path) {
     let mut latest = read_folder(from);
     let is_steady = holds_within(PATIENCE, || {
         let earlier = std::mem::replace(&mut latest, read_folder(from));

@@ -1,0 +1,3 @@
+//! Tests of the key/value layer, without a node.
+
+mod engines;
