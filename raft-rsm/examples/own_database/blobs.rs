@@ -74,6 +74,8 @@ impl Database<u64, Answer> for Blobs {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
         self.0 = None;
         let mut builder = redb::Database::builder();
+        // redb verifies no checksum when it reads a page, so it would serve a changed blob.
+        builder.set_check_integrity_on_open(true);
         as_io(|| {
             let database = Arc::new(match folder {
                 Some(dir) => builder.set_cache_size(32 << 20).create(dir.join("blobs.redb"))?,
@@ -96,6 +98,7 @@ impl Database<u64, Answer> for Blobs {
             self.changes()?.open_table(ADDED)?.insert(count, addition)?;
             self.end_changes(Durability::None)
         })
+        .map_err(without_retry)
     }
 
     fn save(&mut self, bookmark: &[u8]) -> io::Result<()> {
@@ -104,6 +107,7 @@ impl Database<u64, Answer> for Blobs {
             self.changes()?.open_table(SAVED)?.insert((), bookmark)?;
             self.end_changes(Durability::Immediate)
         })
+        .map_err(without_retry)
     }
 
     fn marks_failures(&self) -> bool {
@@ -124,8 +128,8 @@ impl Blobs {
 
     fn end_changes(&mut self, durability: Durability) -> Result<(), Error> {
         let (mut changes, database) = self.0.take().ok_or(Error::PreviousIo)?;
-        // Without this setting, redb reads the whole file after a crash.
-        changes.set_quick_repair(matches!(durability, Durability::Immediate));
+        // Otherwise redb would take a damaged save for an interrupted one, and silently roll it back.
+        changes.set_two_phase_commit(matches!(durability, Durability::Immediate));
         changes.set_durability(durability)?;
         changes.commit()?;
         self.0 = Some((database.begin_write()?, database));
@@ -139,16 +143,26 @@ fn answer(blobs: &impl ReadableTable<u64, &'static str>, number: u64) -> Result<
 
 /// An error of this node's disk must not become a response. A panic with an `io::Error` stops only this node.
 fn or_stop<T>(work: impl FnOnce() -> Result<T, Error>) -> T {
-    work().unwrap_or_else(|error| {
-        std::panic::panic_any(io::Error::other(format!("the database has failed: {error}")))
+    as_io(work).unwrap_or_else(|error| std::panic::panic_any(error))
+}
+
+/// The kind of the error tells the node whether to rebuild the database.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other errors share one kind")]
+fn as_io<T>(work: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
+    work().map_err(|error| {
+        let kind = match error {
+            Error::Io(error) => return error,
+            Error::Corrupted(_) => ErrorKind::InvalidData,
+            Error::DatabaseAlreadyOpen | Error::LockProtocolMismatch => ErrorKind::ResourceBusy,
+            Error::UpgradeRequired(_) | Error::TableTypeMismatch(_) => ErrorKind::Unsupported,
+            _ => ErrorKind::Other,
+        };
+        io::Error::new(kind, error)
     })
 }
 
-/// The kind `InvalidData` makes the node rebuild the database. Any other error stops it.
-fn as_io<T>(work: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
-    work().map_err(|error| {
-        let is_damage = matches!(&error, Error::Corrupted(_))
-            || matches!(&error, Error::Io(cause) if cause.kind() == ErrorKind::InvalidData);
-        io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
-    })
+/// redb drops the changes when its disk is full, so the node must not try the commit again.
+fn without_retry(error: io::Error) -> io::Error {
+    let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    if is_full { io::Error::other(error) } else { error }
 }

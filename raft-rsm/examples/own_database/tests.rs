@@ -2,11 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 
-use raft_rsm::block_on;
 use raft_rsm::testing::check_database;
+use raft_rsm::{Database, block_on};
 
 use crate::blobs::Blobs;
 
@@ -17,6 +19,23 @@ fn blob(number: u64) -> String {
 #[test]
 fn machine_passes_the_conformance_test() {
     check_database(tempfile::tempdir().unwrap().path(), |_| Blobs::default(), blob, || 1);
+}
+
+#[test]
+fn open_tells_damage_from_a_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Blobs::default().open(Some(dir.path())).map_err(|error| error.kind());
+    let mut blobs = Blobs::default();
+    blobs.open(Some(dir.path())).unwrap();
+    blobs.save(b"unique bytes").unwrap();
+    assert_eq!(open(), Err(ErrorKind::ResourceBusy));
+    drop(blobs);
+    let path = dir.path().join("blobs.redb");
+    let mut file = fs::read(&path).unwrap();
+    let offset = file.windows(12).position(|bytes| bytes == b"unique bytes").unwrap();
+    file[offset] ^= 1;
+    fs::write(path, file).unwrap();
+    assert_eq!(open(), Err(ErrorKind::InvalidData));
 }
 
 #[test]
