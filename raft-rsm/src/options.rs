@@ -185,9 +185,10 @@ pub struct Options {
     /// The most bytes of responses that the replicas keep for all sessions together. Default: 64
     /// MiB. Each response counts as its length plus 64 bytes.
     ///
-    /// If a response does not fit, the replicas only remember that its command took effect. They keep a
-    /// record of 64 bytes for this, and refuse new commands of sessions once such records alone reach the
-    /// limit. So the responses and the records together can take up to twice the limit.
+    /// At the limit, the sessions that have been idle longest give up their responses, but only after 2 s without a
+    /// command. If a response still does not fit, the replicas only remember that its command took effect. They keep a
+    /// record of 64 bytes for this, and refuse new commands of sessions once the records of active sessions alone reach
+    /// the limit. So the responses and the records together can take up to twice the limit.
     pub session_bytes_max: u64,
     /// How long the replicas remember the name (idempotency key) of a command, in log time
     /// ([`crate::Context::time`]). Default: 10 minutes. See [`crate::Client::propose_once`].
