@@ -9,7 +9,7 @@ use crate::Context;
 
 /// The embedded database of a state machine, which [`StateMachine::database`] returns. The crate
 /// `raft-sqlite` implements it for SQLite, and `testing::check_database` tests an implementation.
-/// [The guide](crate::guide::databases) has a recipe for key/value engines such as RocksDB, fjall and sled.
+/// For a key/value engine such as RocksDB, fjall or sled, use [`crate::rows`] instead.
 ///
 /// The machine keeps its changes in an open transaction or in memory, where later commands and
 /// [`StateMachine::query`] see them. Once the applied entries are durable in the node's own log, the node ends the
@@ -29,6 +29,21 @@ use crate::Context;
 /// see any part of the restored state before that save. After a crash between these two calls, the database must
 /// have its earlier state and bookmark, or be like a new one. So a restore may use several batches, if it first
 /// deletes the bookmark, and if [`Database::open`] removes its remains.
+///
+/// # Failures
+///
+/// A failure is an error of these methods or of a snapshot's view, or a panic of the machine. It stops the node, and
+/// the kind of the error decides what the next start does. An [`io::Error`] as the payload of a panic counts too.
+///
+/// | kind | the next start |
+/// |---|---|
+/// | `InvalidData` | rebuilds the database |
+/// | `WouldBlock`, `ResourceBusy`, `PermissionDenied`, `ReadOnlyFilesystem`, `StorageFull`, `QuotaExceeded`, `OutOfMemory`, `Unsupported`, too many open files; also as a source of the error | uses the database |
+/// | any other kind, a panic without a kind, an error of `restore` | calls [`Database::verify`] and writes a view, and rebuilds the database if that fails |
+///
+/// The state comes from the node's log or, with [`crate::ServeOptions`], from another node. The old files stay in the
+/// folder under hidden names until the new database has caught up, if the disk has room. Without a source, the node
+/// changes no file. It then starts if it can read the whole database.
 ///
 /// [`StateMachine::database`]: crate::StateMachine::database
 /// [`StateMachine::query`]: crate::StateMachine::query
@@ -50,10 +65,9 @@ pub trait Database<Query, Answer> {
     /// snapshots of such a node contain the whole state.
     ///
     /// # Errors
-    /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the state can be rebuilt
-    /// from the log or fetched from another node, the node then **deletes the files**, and calls this method
-    /// again. Only a start with [`crate::ServeOptions`] asks other nodes. After any other error, the
-    /// node does not start.
+    /// An error or a panic makes the node [rebuild the database](Database#failures). Unless the kind is
+    /// `InvalidData`, the node first makes sure that no file is locked, and that this method opens an empty folder.
+    /// To refuse the start and keep the files, as for a newer format, use [`io::ErrorKind::Unsupported`].
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
 
     /// Commits the changes, and appends `addition` to the bookmark. A commit needs no sync, because
@@ -78,7 +92,8 @@ pub trait Database<Query, Answer> {
     fn save(&mut self, bookmark: &[u8]) -> io::Result<()>;
 
     /// Checks the parts of the open database that a snapshot does not read, such as indexes. A
-    /// [backup](crate::storage::Inspection::back_up_with) calls this method on its copy. The default checks nothing.
+    /// [backup](crate::storage::Inspection::back_up_with) calls this method on its copy, and a node calls it
+    /// after a [failure](Database#failures). The default checks nothing.
     ///
     /// # Errors
     /// The database is damaged. The backup then fails.
@@ -88,10 +103,11 @@ pub trait Database<Query, Answer> {
 
     /// Checks the next part of the database, so that the node finds damage that no request meets. Returns the
     /// pause until the next call, or `None` if there is nothing to check, as by default. Commands wait during a
-    /// call, so it should take about a millisecond.
+    /// call, so it should take about a millisecond. The first call comes a second after the start. A host makes at
+    /// most 20 calls a second for all its groups together.
     ///
     /// # Errors
-    /// The database has failed. The node stops.
+    /// The node stops, unless the kind names a [cause outside of the database](Database#failures).
     fn scrub(&mut self) -> io::Result<Option<Duration>> {
         Ok(None)
     }

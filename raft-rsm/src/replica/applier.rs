@@ -14,11 +14,13 @@
 //! | `snapshot.rs` | takes and restores snapshots |
 //! | `replay.rs` | compares a replay with the first run |
 //! | `database.rs` | saves and commits the state of a machine that has a database |
+//! | `failure.rs` | records a failure of the database for the next start |
 //! | `install.rs` | replaces a database by the leader's snapshot, without a stored copy |
 //! | `trial.rs` | tries to restore a backup into a machine, without a node |
 
 mod apply;
 mod database;
+mod failure;
 mod install;
 mod query;
 mod queue;
@@ -259,6 +261,7 @@ impl Applier {
                     self.commit()?;
                     self.count_overhead();
                 }
+                Work::Scrub => self.scrub()?,
                 Work::Freeze(sender) => self.after_commit(Read::Freeze(sender))?,
                 Work::TryMigrations { version, time, rules } => {
                     self.try_migrations(version, time, rules)
@@ -315,6 +318,7 @@ impl Applier {
 /// happened. The panic then continues, so that the runtime reports it too.
 fn report_panic(queue: &Queue, place: &str, panic: Panic) -> ! {
     let problem = format!("it panicked{place}: {}", message_of(&panic));
+    let problem = queue.record(failure::evidence_of(&panic), problem);
     queue.report(Report::Stop(StopReason::Machine { problem }));
     resume_unwind(panic)
 }

@@ -7,6 +7,7 @@
 
 use std::any::{Any, TypeId};
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::codec::payload::{
     Deduplicated, Draft, PayloadError, SHORT_BYTES, decode_body, decode_limited,
 };
 use crate::codec::protocol::{ProtocolError, RequestVersions};
-use crate::panics::catch;
+use crate::panics::{catch, describe};
 use crate::program::Program;
 use crate::replica::lookup::{Examined, refusal_to_check};
 use crate::user_types::budget::Budget;
@@ -35,6 +36,14 @@ use crate::{Admission, Authorization, Context, Principal, Restorer, SnapshotView
 pub(crate) const ADMISSION: &str = "the admission";
 pub(crate) const AUTHORIZATION: &str = "the authorization";
 pub(crate) const DECODING: &str = "decoding the request";
+
+/// Runs a call of a database, and turns its panic into an error. An [`io::Error`] as the payload keeps its kind.
+pub(crate) fn as_error<T>(what: &str, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| match panic.downcast() {
+        Ok(error) => Err(*error),
+        Err(panic) => Err(io::Error::other(describe(what, &panic))),
+    })
+}
 
 /// The content of a [`Value`].
 pub(crate) trait Object: Encode + Any + Send {
@@ -180,6 +189,7 @@ pub(crate) trait Machine: Any + Send {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
     fn commit(&mut self, addition: &[u8]) -> io::Result<()>;
     fn verify(&mut self) -> io::Result<()>;
+    fn scrub(&mut self) -> io::Result<Option<Duration>>;
     fn marks_failures(&mut self) -> bool;
     fn uses_read_scopes(&mut self) -> bool;
     fn wants_commit(&mut self) -> bool;
@@ -301,7 +311,7 @@ impl<M: StateMachine> Machine for M {
 
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
         let database = self.database().ok_or(io::ErrorKind::Unsupported)?;
-        catch("`Database::open`", || database.open(folder)).map_err(io::Error::other)?
+        as_error("`Database::open`", || database.open(folder))
     }
 
     fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
@@ -310,6 +320,10 @@ impl<M: StateMachine> Machine for M {
 
     fn verify(&mut self) -> io::Result<()> {
         self.database().map_or(Ok(()), |database| database.verify())
+    }
+
+    fn scrub(&mut self) -> io::Result<Option<Duration>> {
+        self.database().map_or(Ok(None), |database| database.scrub())
     }
 
     fn marks_failures(&mut self) -> bool {

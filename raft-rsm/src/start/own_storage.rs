@@ -91,6 +91,10 @@ impl Locked for OwnStorage {
         discard.begin().await
     }
 
+    fn cancel(discard: Discard) -> OwnStorage {
+        discard.storage
+    }
+
     // The advice does not name `recover`, which cannot read a user-defined storage.
     fn advice(_: NoSource, _: EntryId) -> String {
         "no full voter that answers can replace it; start the other nodes, and then this one; if there are \

@@ -4,7 +4,7 @@
 //! It may also delete the configuration, without which the node could not notice that it is a copy.
 
 use async_trait::async_trait;
-use raft_core::{EntryId, LogIndex};
+use raft_core::EntryId;
 
 use super::begin::cluster_of_others;
 use super::copy::{recorded_address, refuse_copy};
@@ -47,6 +47,8 @@ pub(super) trait Locked: Sized + Send + 'static {
 
     async fn repair(repair: Self::Repair, env: &Env) -> Result<Self::Storage, StorageError>;
 
+    fn cancel(repair: Self::Repair) -> Self;
+
     /// Says what the operator can do if no voter has the entries up to `last`.
     fn advice(cause: NoSource, last: EntryId) -> String;
 }
@@ -86,21 +88,43 @@ impl Opening<'_> {
             let expected = cluster_of_others(own.node, own.cluster, cluster, *others).await;
             check_belongs(own, &FileStorageOptions { cluster: expected, ..env.options.clone() })?;
         }
-        let (data, database) = inspect_database(data, machine, env).await?;
-        let env = Env { database: database.as_ref().map(|it| it.last), ..env.clone() };
-        let (mut loss, repair) = match data.examine(&env).await? {
-            Examined::Intact(storage) => {
-                refuse_copy(own, recorded_address(own, &storage).await?, cluster, *others).await?;
-                return Ok(storage);
+        let (examined, database, repair_env) = self.examine(data, machine, true).await?;
+        let storage = match examined {
+            Examined::Intact(storage) => storage,
+            Examined::Damaged(mut loss, repair) => {
+                database.as_ref().inspect(|database| database.explain(&mut loss.error));
+                refuse_copy(own, loss.address_of(own.node), cluster, *others).await?;
+                let Err(cause) = await_source(own, &mut loss, *others, &*env.runtime).await else {
+                    if let Some(machine) = machine {
+                        machine.give_up_if_lost(&loss.error);
+                    }
+                    return Ok(L::repair(repair, &repair_env).await?);
+                };
+                // The other nodes may have recorded the same failure, although all databases are intact.
+                if database.is_some_and(|it| it.has_record)
+                    && let (Examined::Intact(storage), ..) =
+                        self.examine(L::cancel(repair), machine, false).await?
+                {
+                    storage
+                } else {
+                    return Err(loss.error.with_advice(&L::advice(cause, loss.last)).into());
+                }
             }
-            Examined::Damaged(loss, repair) => (loss, repair),
         };
-        database.inspect(|database| database.explain(&mut loss.error));
-        refuse_copy(own, loss.address_of(own.node), cluster, *others).await?;
-        if let Err(cause) = await_source(own, &mut loss, *others, &*env.runtime).await {
-            return Err(loss.error.with_advice(&L::advice(cause, loss.last)).into());
-        }
-        Ok(L::repair(repair, &env).await?)
+        refuse_copy(own, recorded_address(own, &storage).await?, cluster, *others).await?;
+        Ok(storage)
+    }
+
+    /// Looks for damage in the database and in the storage. Also returns the settings for a repair.
+    async fn examine<L: Locked>(
+        &self,
+        data: L,
+        machine: &mut MachineSlot,
+        may_rebuild: bool,
+    ) -> Result<(Examined<L::Storage, L::Repair>, Option<Inspected>, Env), StorageError> {
+        let (data, database) = inspect_database(data, machine, &self.env, may_rebuild).await?;
+        let env = Env { database: database.as_ref().map(|it| it.last), ..self.env.clone() };
+        Ok((data.examine(&env).await?, database, env))
     }
 }
 
@@ -110,6 +134,7 @@ async fn inspect_database<L: Locked>(
     data: L,
     slot: &mut MachineSlot,
     env: &Env,
+    may_rebuild: bool,
 ) -> Result<(L, Option<Inspected>), StorageError> {
     if slot.as_mut().is_some_and(|it| !it.machine.commits()) {
         return Ok((data, None));
@@ -118,9 +143,8 @@ async fn inspect_database<L: Locked>(
     let work = move |env: &Env| {
         let folder = data.state_folder(env);
         let inspected = reserve::at_start(env, || match &mut machine {
-            Some(machine) => machine.inspect(&folder).map(Some),
-            // `Begin::storage` has no machine, so it notices only that the files are gone.
-            None => Ok(folder.has_lost_database()?.then(|| Inspected::at(LogIndex::ZERO))),
+            Some(machine) => machine.inspect(&folder, may_rebuild).map(Some),
+            None => Inspected::without_machine(&folder, may_rebuild),
         });
         Ok((data, machine, inspected))
     };
@@ -149,6 +173,10 @@ impl Locked for DataDir {
 
     async fn repair(repair: Box<Repair>, env: &Env) -> Result<FileStorage, StorageError> {
         env.run(Job::OpenStorage, |env| repair.begin(env)).await.map_err(StorageError::at_start)
+    }
+
+    fn cancel(repair: Box<Repair>) -> DataDir {
+        repair.dir
     }
 
     fn advice(cause: NoSource, last: EntryId) -> String {

@@ -155,6 +155,9 @@ impl Source {
                     Err(error) => return Err(StorageError::io("lock", dir)(error)),
                 }
             }
+            if has_stub {
+                StateFolder::new(Arc::clone(fs), dir).check_for_backup()?;
+            }
             let opened =
                 found.files(has_stub).map(|(path, _)| Ok((found.log.open(path)?, path.to_owned())));
             let files: Vec<_> = match opened.collect() {

@@ -107,7 +107,7 @@ pub(crate) struct OwnStorage {
 
 /// The repair of a node that has lost its database. Dropping this value leaves the data unchanged.
 pub(crate) struct Discard {
-    storage: OwnStorage,
+    pub(crate) storage: OwnStorage,
     /// See [`Loss::last`].
     last: EntryId,
     /// A term that is higher than any in which the node has voted or acknowledged entries.

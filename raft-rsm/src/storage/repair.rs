@@ -28,7 +28,7 @@ use super::data_dir::{DAMAGED, DataDir, LOG, create_dirs};
 use super::fs::{FileSystem, create_empty};
 use super::scan::Scan;
 use super::wal::Wal;
-use super::{Env, FileStorage, StorageError, reserve};
+use super::{Env, FileStorage, StateFolder, StorageError, reserve};
 
 /// The result of a search for damage: the open storage, or what is lost and the means to repair it.
 pub(crate) enum Examined<S, R> {
@@ -64,7 +64,7 @@ impl Loss {
 
 /// A locked data directory that can be repaired. Dropping this value leaves the data unchanged.
 pub(crate) struct Repair {
-    dir: DataDir,
+    pub(crate) dir: DataDir,
     /// See [`Loss::last`].
     last: EntryId,
     /// A term that is higher than any in which the node has voted or acknowledged entries.
@@ -80,10 +80,12 @@ pub(crate) fn examine(
 ) -> Result<Examined<FileStorage, Box<Repair>>, StorageError> {
     resume(env, &mut dir)?;
     let mut scan = Scan::at_start(env, &dir)?;
-    if scan.can_rebuild_database(&dir) {
+    if scan.can_rebuild_database()
+        && let Some(damage) = scan.damage.take()
+    {
         tracing::warn!(node = %dir.owner.identity.node, "rebuilding the database from the log");
+        StateFolder::new(env.fs.clone(), &dir.path).record_if_lost(&damage);
         scan.remove_damaged_snapshots(&*env.fs, &dir)?;
-        scan.damage = None;
     }
     let Some(error) = scan.damage.take() else {
         return FileStorage::of(env, dir, Some(scan.log)).map(Examined::Intact);

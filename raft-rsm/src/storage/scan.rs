@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{Configuration, LogIndex, Member, SnapshotMeta};
 
-use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, STATE, create_dirs};
+use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, create_dirs};
 use super::fs::FileSystem;
 use super::log_state::LogState;
 use super::snapshots::{self, Verified};
@@ -81,10 +81,8 @@ impl Scan {
     }
 
     /// Whether only the database is damaged, and the log still has all entries to rebuild it.
-    pub(super) fn can_rebuild_database(&self, dir: &DataDir) -> bool {
-        let folder = dir.path.join(STATE);
-        self.log.state.is_some()
-            && matches!(&self.damage, Some(StorageError::Damaged { path, .. }) if *path == folder)
+    pub(super) fn can_rebuild_database(&self) -> bool {
+        self.log.state.is_some() && self.damage.as_ref().is_some_and(StorageError::is_lost_database)
     }
 
     /// Removes the damaged data, along with any part of the log that depends on that data.

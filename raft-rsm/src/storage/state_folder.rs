@@ -1,10 +1,13 @@
 //! The folder of a data directory in which a [`crate::Database`] keeps its files.
 
+mod damage;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub(crate) use self::damage::Evidence;
 use super::data_dir::{IDENTITY, LOCK, STATE, create_dirs, is_clutter, read_identity};
 use super::fs::{FileSystem, create_empty, empty_if_missing, read_up_to};
 use super::{StorageError, file_check};
@@ -15,12 +18,13 @@ use crate::error::is_full;
 /// database.
 pub(super) const USED: &str = ".database";
 
-/// The name of an empty marker file in the `state` folder, while a database is being deleted.
+/// The name of an empty marker file in the `state` folder, while a database is being deleted or set aside.
 const DELETING: &str = ".deleting";
 
 const COPY_BYTES: usize = 1024 * 1024;
 
 /// The `state` folder of a data directory. All methods block.
+#[derive(Clone)]
 pub(crate) struct StateFolder {
     fs: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
@@ -75,21 +79,24 @@ impl StateFolder {
         remove_from(&*self.fs, &self.path, &paths)
     }
 
-    /// Like [`StateFolder::clear`], for a node that may crash meanwhile. An engine might open the remaining files
-    /// without an error, and then have a wrong state. So a marker stays until all files are gone.
-    pub(crate) fn delete_database(&self) -> Result<(), StorageError> {
+    /// Runs `empty`, which removes all files, on a node that may crash meanwhile. An engine might open the remaining
+    /// files without an error, and then have a wrong state. So a marker stays until all files are gone.
+    pub(crate) fn empty_with(
+        &self,
+        empty: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         let marker = self.path.join(DELETING);
         match create_empty(&*self.fs, &marker).and_then(|_| self.fs.sync_dir(&self.path)) {
             // Only the deletion can make room.
             Err(error) if is_full(&error) => {}
             marked => marked.map_err(StorageError::io("create", &marker))?,
         }
-        self.clear()?;
+        empty()?;
         empty_if_missing(self.fs.remove(&marker)).map_err(StorageError::io("remove", &marker))?;
         self.fs.sync_dir(&self.path).map_err(StorageError::io("sync", &self.path))
     }
 
-    /// Returns whether a crash has interrupted [`StateFolder::delete_database`].
+    /// Returns whether a crash has interrupted [`StateFolder::empty_with`].
     pub(crate) fn is_partly_deleted(&self) -> Result<bool, StorageError> {
         let names = empty_if_missing(self.fs.list(&self.path));
         Ok(names.map_err(StorageError::io("list", &self.path))?.iter().any(|name| name == DELETING))
@@ -135,7 +142,6 @@ impl StateFolder {
     }
 
     /// Returns the total size of the files in bytes. Files whose size cannot be read are skipped.
-    #[cfg(feature = "hosts")]
     pub(crate) fn len_bytes(&self) -> u64 {
         let files = self.files().unwrap_or_default();
         files.iter().filter_map(|path| self.fs.len_bytes(path).ok()).sum()
@@ -143,6 +149,7 @@ impl StateFolder {
 
     /// Copies all files into the new folder `target`. Does not sync the copies.
     pub(super) fn copy_to(&self, target: &StateFolder) -> Result<(), StorageError> {
+        self.check_for_backup()?;
         let mut piece = vec![0; COPY_BYTES];
         for path in self.files().map_err(StorageError::io("list", &self.path))? {
             let to = target.path.join(path.strip_prefix(&self.path).unwrap_or(&path));

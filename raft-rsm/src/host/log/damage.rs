@@ -21,7 +21,7 @@ use crate::codec::image::STUB_BYTES;
 use crate::storage::data_dir::STATE;
 use crate::storage::log_state::LogState;
 use crate::storage::repair::Loss;
-use crate::storage::{StorageError, snapshots};
+use crate::storage::{SharedStorage, StorageError, snapshots};
 
 /// Damage that the replica usually repairs with data from another voter.
 pub(crate) struct Damage {
@@ -76,6 +76,7 @@ impl ReplicaStorage {
                 has_all_entries && cut.is_none() && log.state.terms.contains(snapshot.meta.last);
             if can_rebuild {
                 tracing::warn!(%group, %damage, "rebuilding the state from the log");
+                self.state_folder().record_if_lost(damage);
                 return self.log.write_now(repair, &self.claim).map(|()| None);
             }
         }

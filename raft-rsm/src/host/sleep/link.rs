@@ -26,6 +26,9 @@ use crate::Options;
 use crate::identity::{GroupId, GroupMap};
 use crate::sync::{Pace, Permit, Permits, lock};
 
+/// A call takes about a millisecond, so all databases of a host together use about 2% of a processor.
+const SCRUBS_PER_SECOND_MAX: u64 = 20;
+
 /// The maximum number of snapshots that a host sends at the same time.
 const SNAPSHOTS_SENDING_MAX: usize = 16;
 /// The maximum number of distinct `Options` values that a host keeps for reuse: see [`HostParts::share`].
@@ -53,6 +56,8 @@ pub(crate) struct HostParts {
     /// Limits the combined bandwidth of all snapshot transfers. The limit is taken from
     /// `Options::snapshot_bytes_per_second_max` of the first replica that starts.
     pub(crate) pace: OnceLock<Arc<Pace>>,
+    /// Limits the calls of [`crate::Database::scrub`] to [`SCRUBS_PER_SECOND_MAX`].
+    pub(crate) scrub_pace: Arc<Pace>,
     /// The number of replicas, including those that are being added.
     pub(crate) replicas: AtomicUsize,
     /// The number of *busy* leaders: those that are awake after a recent request, or have a commit notice to
@@ -87,6 +92,7 @@ impl HostParts {
             joining: Permits::new(turns_max.saturating_mul(2)),
             sending: Permits::new(SNAPSHOTS_SENDING_MAX),
             pace: OnceLock::new(),
+            scrub_pace: Arc::new(Pace::new(Some(SCRUBS_PER_SECOND_MAX))),
             replicas: AtomicUsize::new(0),
             busy_leaders: AtomicUsize::new(0),
             tail: TailBudget::new(tail_bytes_max),

@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::oneshot;
@@ -24,6 +25,8 @@ use crate::error::{StopReason, is_full, with_causes};
 use crate::replica::bookmark::{self, Bookmark, Frames};
 use crate::replica::machine::Reader;
 use crate::replica::sessions::Sessions;
+use crate::runtime::Job;
+use crate::storage::{Evidence, StateFolder};
 use crate::sync::lock;
 use crate::versions::Rules;
 
@@ -34,11 +37,19 @@ const EAGER_ENTRIES: u64 = 1000;
 /// machine, instead of passing it to the database's reader.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
 
+/// The pause after a call of [`crate::Database::scrub`] that has failed for a cause outside of the database.
+const SCRUB_AGAIN: Duration = Duration::from_secs(60);
+
 /// The machine's database, as the node found it at startup.
+#[derive(Default)]
 pub(crate) struct Opened {
     /// `None` if the database is new.
     pub(crate) bookmark: Option<Bookmark>,
     pub(crate) cluster: Option<ClusterId>,
+    /// Is set for a [`crate::Database`] in a data directory.
+    pub(crate) folder: Option<StateFolder>,
+    /// See [`Commits::rebuilt_at`].
+    pub(crate) rebuilt_at: Option<LogIndex>,
 }
 
 /// The applier's record of the commits of a [`crate::Database`].
@@ -65,6 +76,8 @@ pub(super) struct Commits {
     eager_until: LogIndex,
     /// A bookmark at this index gets the mark that `install.rs` describes.
     pub(super) installed: Option<LogIndex>,
+    /// Is set while the files of a replaced database are kept. A save that includes this entry ends the rebuild.
+    rebuilt_at: Option<LogIndex>,
     /// The receiver of a snapshot, while it waits for the next save.
     awaits_save: Option<oneshot::Sender<Installed>>,
     reader: Option<Reader>,
@@ -83,7 +96,8 @@ pub(super) enum Read {
 impl Applier {
     /// Continues from the state in the machine's database. `log_bytes` is the value of
     /// [`crate::Options::snapshot_log_bytes`].
-    pub(crate) fn continue_from(&mut self, Opened { bookmark, cluster }: Opened, log_bytes: u64) {
+    pub(crate) fn continue_from(&mut self, opened: Opened, log_bytes: u64) {
+        let Opened { bookmark, cluster, folder, rebuilt_at } = opened;
         self.has_database = true;
         self.cluster = cluster.map(Box::new);
         let frames = bookmark.as_ref().and_then(|bookmark| bookmark.frames);
@@ -93,6 +107,7 @@ impl Applier {
         }
         if self.machine.commits() {
             self.sessions.begin_changes();
+            self.shared.queue.set_state_folder(folder);
             self.shared.queue.set_committed(self.version, self.time);
             *lock(self.shared.queue.latest_commit()) = self.machine_index(self.applied.index);
             self.commits = Some(Box::new(Commits {
@@ -105,6 +120,7 @@ impl Applier {
                 is_full: false,
                 eager_until: LogIndex::ZERO,
                 installed,
+                rebuilt_at,
                 awaits_save: None,
                 reader: self.machine.reader(),
                 waiting: VecDeque::new(),
@@ -175,7 +191,8 @@ impl Applier {
             return Ok(true);
         }
         let is_short = |it: &Frames| it.change_bytes <= it.base_bytes.max(commits.change_bytes_max);
-        let frames = commits.frames.filter(is_short);
+        let ends_rebuild = commits.rebuilt_at.is_some_and(|at| at <= self.applied.index);
+        let frames = commits.frames.filter(|it| is_short(it) && !ends_rebuild);
         let gets_mark =
             commits.awaits_save.is_some() && commits.installed == Some(self.applied.index);
         if self.applied.index > self.shared.queue.durable() && !gets_mark {
@@ -240,8 +257,35 @@ impl Applier {
         }
         let (meta, _) = position;
         commits.configuration = meta.configuration;
+        if commits.rebuilt_at.take_if(|at| after.is_none() && *at <= self.applied.index).is_some() {
+            self.end_rebuild();
+        }
         self.sessions.begin_changes();
         self.set_full(false);
+        Ok(())
+    }
+
+    #[cold]
+    fn end_rebuild(&self) {
+        let Some(folder) = self.shared.queue.state_folder().cloned() else { return };
+        // The storage keeps the data directory locked.
+        let storage = Arc::clone(&self.shared.storage);
+        self.shared.tasks.spawn_job(Job::FreeFile, move || {
+            folder.end_replacement();
+            drop(storage);
+        });
+    }
+
+    pub(super) fn scrub(&mut self) -> Result<(), StopReason> {
+        let pause = self.machine.scrub().or_else(|error| {
+            let problem = format!("the check of its database has failed: {}", with_causes(&error));
+            let Some(evidence) = Evidence::of(&error) else {
+                tracing::warn!(%problem, "the node will check its database again");
+                return Ok(Some(SCRUB_AGAIN));
+            };
+            Err(StopReason::Machine { problem: self.shared.queue.record(Some(evidence), problem) })
+        })?;
+        self.shared.queue.report(Report::Scrubbed(pause));
         Ok(())
     }
 
@@ -255,7 +299,8 @@ impl Applier {
     fn failure(&self, error: &io::Error) -> StopReason {
         let last = self.applied;
         let cause = with_causes(error);
-        StopReason::Machine { problem: format!("it cannot save its state up to {last}: {cause}") }
+        let problem = format!("it cannot save its state up to {last}: {cause}");
+        StopReason::Machine { problem: self.shared.queue.record(Evidence::of(error), problem) }
     }
 
     pub(super) fn panic_rule(&self) -> PanicRule {

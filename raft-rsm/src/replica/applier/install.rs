@@ -18,7 +18,6 @@ use std::fmt;
 use futures::channel::oneshot;
 use raft_core::SnapshotMeta;
 
-use super::snapshot::unreadable;
 use super::{Applier, Report};
 use crate::codec::image::ImageHeader;
 use crate::error::StopReason;
@@ -54,7 +53,7 @@ impl Applier {
     pub(super) fn replace_state(&mut self, staged: Staged) -> Result<(), StopReason> {
         let Staged { meta, header, sessions, replace, shapes } = staged;
         versions::read_in(header.version, || replace(&mut *self.machine))
-            .map_err(|error| unreadable(meta.last, &error))?;
+            .map_err(|error| self.unreadable(meta.last, &error))?;
         self.shared.queue.report(Report::StateShapes(meta.last, shapes));
         self.set_state(meta, header, sessions);
         Ok(())

@@ -13,12 +13,14 @@ use std::{io, mem};
 
 use raft_core::LogIndex;
 
+use super::failure::evidence_of;
 use super::stopwatch::count_read;
 use super::{Answer, Applier, Query, QueryId, Queue, report_panic};
 use crate::panics::{Panic, describe};
 use crate::replica::machine::{Object, Reader, Value};
 use crate::replica::responder::Form;
 use crate::runtime::Job;
+use crate::storage::Evidence;
 use crate::subscription::{Position, digest};
 use crate::user_types::check::Unfit;
 use crate::user_types::encode::Encode;
@@ -64,8 +66,11 @@ fn fail(queue: &Queue, id: QueryId, panic: Panic, rule: PanicRule) {
         PanicRule::NoDatabase => (true, false),
         PanicRule::Marked if panic.is::<io::Error>() => (false, true),
         PanicRule::Marked => (true, false),
-        PanicRule::Unmarked => (true, true),
+        PanicRule::Unmarked => (evidence_of(&panic) != Some(Evidence::Proof), true),
     };
+    if !stops {
+        queue.record(evidence_of(&panic), describe("a query", &panic));
+    }
     if is_final {
         queue.answer(Answer::Query(id, Err(describe("the query", &panic))), true);
     }

@@ -20,6 +20,7 @@ use crate::replica::metrics::Call;
 use crate::replica::read_scope::{LatestCommit, ReadScope};
 use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
+use crate::storage::StateFolder;
 use crate::subscription::Position;
 use crate::sync::{OnDrop, lock};
 use crate::user_types::shape::StateShapes;
@@ -52,6 +53,8 @@ pub(crate) enum Work {
     Save,
     /// Commit the state in the [`crate::Database`], if the log on disk has all applied entries.
     Commit,
+    /// Call [`crate::Database::scrub`].
+    Scrub,
     /// Commit, and send back a frozen view of the state, for a snapshot transfer to a follower.
     Freeze(oneshot::Sender<Frozen>),
     /// Try the migrations up to `version`, as an entry with this log time would run them under `rules`.
@@ -135,6 +138,8 @@ pub(crate) enum Report {
     SnapshotRefused(Box<UnfitState>),
     /// The [`crate::Database`] has found the disk full, or has room again.
     DatabaseFull(bool),
+    /// The pause until the next [`Work::Scrub`], or `None` if there is nothing to check.
+    Scrubbed(Option<Duration>),
     /// The result of [`Work::TryMigrations`].
     MigrationsTried(Result<(), String>),
     /// The node must stop.
@@ -169,8 +174,8 @@ pub(crate) struct Summary {
 /// applied yet, and a received snapshot replaces all queued entries. The intake limits the queries, and
 /// queries that time out are removed. Each [`Work::Save`] follows a batch of entries, and each
 /// [`Work::Freeze`] belongs to a transfer. There are at most two of [`Work::Commit`], and one each of
-/// [`Work::Install`], [`Work::EndWaits`], [`Work::KeepQueries`] and [`Work::TryMigrations`]. Reports and answers
-/// are limited by the work.
+/// [`Work::Install`], [`Work::EndWaits`], [`Work::KeepQueries`], [`Work::Scrub`] and [`Work::TryMigrations`]. Reports
+/// and answers are limited by the work.
 #[derive(Default)]
 pub(crate) struct Queue {
     inner: Mutex<Inner>,
@@ -186,7 +191,14 @@ pub(crate) struct Queue {
     /// Whether the machine runs a migration, or the trial of one.
     is_migrating: AtomicBool,
     /// Is set only for a machine with a [`crate::Database`].
-    latest_commit: OnceLock<LatestCommit>,
+    database: OnceLock<Box<OfDatabase>>,
+}
+
+#[derive(Default)]
+struct OfDatabase {
+    latest_commit: LatestCommit,
+    /// `None` if the node has no data directory.
+    folder: Option<StateFolder>,
 }
 
 #[derive(Default)]
@@ -274,6 +286,7 @@ impl Queue {
             | Work::EndWaits
             | Work::Snapshot { .. }
             | Work::Stub
+            | Work::Scrub
             | Work::TryMigrations { .. }
             | Work::Save => queued.push_back(work),
         }
@@ -330,6 +343,7 @@ impl Queue {
             | Work::Stub
             | Work::Save
             | Work::Commit
+            | Work::Scrub
             | Work::TryMigrations { .. }
             | Work::Install(..)
             | Work::Freeze(_) => None,
@@ -453,7 +467,20 @@ impl Queue {
     }
 
     pub(super) fn latest_commit(&self) -> &LatestCommit {
-        self.latest_commit.get_or_init(LatestCommit::default)
+        &self.database.get_or_init(Box::default).latest_commit
+    }
+
+    /// Must precede [`Queue::latest_commit`].
+    pub(super) fn set_state_folder(&self, folder: Option<StateFolder>) {
+        self.database.get_or_init(|| Box::new(OfDatabase { folder, ..OfDatabase::default() }));
+    }
+
+    pub(super) fn state_folder(&self) -> Option<&StateFolder> {
+        self.database.get()?.folder.as_ref()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        lock(&self.inner).closed
     }
 
     /// Runs the query `id` in a [`ReadScope`]. If `pins` is true, also returns the log index of the database

@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use raft_core::{EntryId, LogIndex, SnapshotMeta};
 
+use super::failure::RecordingView;
 use super::{Applier, Report, report_panic};
 use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
 use crate::error::{StopReason, with_causes};
 use crate::replica::bookmark::read_state;
 use crate::replica::sessions::FrozenSessions;
 use crate::runtime::Job;
-use crate::storage::{SnapshotReader, has_stub};
+use crate::storage::{Evidence, SnapshotReader, has_stub};
 use crate::user_types::shape;
 use crate::user_types::state::UnfitState;
 use crate::{SnapshotView, Storage, versions};
@@ -98,7 +99,9 @@ impl Applier {
                     self.applied = meta.last;
                     self.configuration = meta.configuration;
                 }
-                None => self.read_image(reader).map_err(|error| unreadable(meta.last, &error))?,
+                None => {
+                    self.read_image(reader).map_err(|error| self.unreadable(meta.last, &error))?
+                }
             }
             self.save()?;
         } else if self.has_database && has_stub(&*self.shared.storage)? {
@@ -144,7 +147,10 @@ impl Applier {
         let (meta, header) = self.position();
         let sessions = Some(self.sessions.freeze());
         let _rules = self.rules.put_in_force();
-        let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
+        let (mut view, needs) = versions::write_in(header.version, || self.machine.snapshot());
+        if self.shared.queue.state_folder().is_some() {
+            view = Box::new(RecordingView { view, queue: Arc::clone(&self.shared.queue) });
+        }
         Frozen { meta, header, sessions, view, needs }
     }
 
@@ -201,11 +207,14 @@ impl Applier {
         };
         self.shared.tasks.spawn("snapshot", task);
     }
-}
 
-pub(super) fn unreadable(last: EntryId, error: &io::Error) -> StopReason {
-    let problem = format!("the snapshot up to {last} cannot be restored: {}", with_causes(error));
-    StopReason::Unreadable { problem }
+    pub(super) fn unreadable(&self, last: EntryId, error: &io::Error) -> StopReason {
+        let problem =
+            format!("the snapshot up to {last} cannot be restored: {}", with_causes(error));
+        // The image may be at fault, so no error proves that the database is damaged.
+        let evidence = Evidence::of(error).map(|_| Evidence::Suspicion);
+        StopReason::Unreadable { problem: self.shared.queue.record(evidence, problem) }
+    }
 }
 
 /// Writes a snapshot to storage, and returns once it is durable. The image may use most of

@@ -262,6 +262,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         | Report::StateShapes(..)
         | Report::DependsOnOrder(_)
         | Report::DatabaseFull(_)
+        | Report::Scrubbed(_)
         | Report::WaitsForLog(_)
         | Report::MigrationsTried(_)
         | Report::Stop(_)) => panic!("{other:?}"),
@@ -272,7 +273,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
 #[test]
 fn database_restores_a_later_snapshot_only_after_the_log() {
     let mut applier = Box::new(applier());
-    applier.continue_from(Opened { bookmark: None, cluster: None }, 0);
+    applier.continue_from(Opened::default(), 0);
     store(&applier, 8, 80, seconds(8));
     let queue = Arc::clone(&applier.shared.queue);
     queue.push(restore(5));

@@ -60,7 +60,7 @@ impl ApplySchedule {
     }
 
     /// Tells the applier up to which index the log is committed and on disk. Resumes a paused applier, and
-    /// queues a database commit if one is due.
+    /// queues a database commit and a scrub if they are due.
     #[inline]
     pub(super) fn follow_disk(&mut self, state: &State) {
         // Only committed entries count, because a new leader may still replace an entry that is durable but not
@@ -76,8 +76,12 @@ impl ApplySchedule {
             return;
         }
         self.queue.set_durable(durable());
+        let scrubs = commits.scrubs.take_due(state.now);
         if commits.take_due(state, self.queue.awaits_commit()) {
             self.push(Work::Commit);
+        }
+        if scrubs {
+            self.push(Work::Scrub);
         }
     }
 
@@ -137,6 +141,7 @@ impl ApplySchedule {
         let mut start_at = if self.has_entries { self.start_at } else { Duration::MAX };
         if let Some(commits) = self.commits.as_ref().filter(|_| !state.is_unchecked()) {
             start_at = start_at.min(commits.next_deadline(state, self.queue.awaits_commit()));
+            start_at = start_at.min(commits.scrubs.next_deadline());
             if self.is_started {
                 start_at = start_at.min(commits.callers_at);
             }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 
+use super::scrub_schedule::ScrubSchedule;
 use super::state::State;
 
 /// The shortest time between two commits, unless a query waits for one. A commit writes whole pages, so a
@@ -36,6 +37,7 @@ pub(super) struct CommitSchedule {
     pub(super) is_full: bool,
     /// When the driver next looks for running queries whose callers have stopped waiting.
     pub(super) callers_at: Duration,
+    pub(super) scrubs: ScrubSchedule,
 }
 
 impl CommitSchedule {

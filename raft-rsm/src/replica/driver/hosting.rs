@@ -23,11 +23,12 @@ use crate::Options;
 use crate::replica::intake::{Batch, Intake};
 use crate::sync::{Pace, Permits};
 
-/// The host-wide limits on sending snapshots, which all replicas share.
+/// The host-wide limits on sending snapshots and on checking databases, which all replicas share.
 pub(crate) struct SnapshotLimits {
     pub(crate) pace: Arc<Pace>,
     /// Limits the number of concurrent transfers, like a semaphore. Each transfer holds one permit.
     pub(crate) senders: Arc<Permits>,
+    pub(crate) scrub_pace: Arc<Pace>,
 }
 
 /// The decisions of a host that the driver and its duties follow.

@@ -118,7 +118,7 @@ impl Driver {
     fn take_report(&mut self, report: Report) -> Result<(), StopReason> {
         let state = &mut self.state;
         let duties = &mut self.duties;
-        if !matches!(report, Report::Applied { .. }) {
+        if !matches!(report, Report::Applied { .. } | Report::Scrubbed(_)) {
             duties.request_review();
         }
         match report {
@@ -160,6 +160,11 @@ impl Driver {
                     commits.is_full = is_full;
                 }
                 duties.set_database_full(is_full, state);
+            }
+            Report::Scrubbed(pause) => {
+                if let Some(commits) = &mut self.applying.commits {
+                    commits.scrubs.scrubbed(pause, state.now);
+                }
             }
             Report::MigrationsTried(result) => duties.migrations_tried(result, state),
             Report::Stop(reason) => return Err(reason),

@@ -102,7 +102,7 @@ impl Io {
         shared_limits: Option<SnapshotLimits>,
     ) -> Io {
         let (pace, shared_senders) = match shared_limits {
-            Some(SnapshotLimits { pace, senders }) => (pace, Some(senders)),
+            Some(SnapshotLimits { pace, senders, .. }) => (pace, Some(senders)),
             None => (Arc::new(Pace::new(options.snapshot_bytes_per_second_max)), None),
         };
         Io {

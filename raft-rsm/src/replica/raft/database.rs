@@ -6,15 +6,17 @@ use std::sync::Arc;
 
 use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
 
+use super::diagnosis::{close, open_checked, open_files, read_whole};
 use crate::error::{StartError, with_causes};
+use crate::program::has_entries;
 use crate::replica::applier::Opened;
 use crate::replica::bookmark::{Bookmark, Frames, Unreadable};
 use crate::replica::driver::{StateLocation, was_member};
 use crate::replica::machine::Machine;
 use crate::runtime::{Job, Unfinished};
 use crate::storage::data_dir::STATE;
-use crate::storage::{ReplicaFiles, StateFolder, StorageError, has_stub, store_stub};
-use crate::{ClusterId, Runtime, Storage, versions};
+use crate::storage::{Evidence, ReplicaFiles, StateFolder, StorageError, has_stub, store_stub};
+use crate::{ClusterId, Runtime, Storage};
 
 /// The machine of a starting node.
 pub(super) struct Loaded {
@@ -23,8 +25,8 @@ pub(super) struct Loaded {
     pub(super) location: StateLocation,
 }
 
-/// Why a database's bookmark cannot be read.
-enum Unusable {
+/// Why a database cannot be used.
+pub(super) enum Unusable {
     Damaged(String),
     Other(StartError),
 }
@@ -33,7 +35,7 @@ impl Loaded {
     /// Opens the machine's database, if it has one. If the log is under repair, `lost` is the entry at which
     /// the log ended before it was damaged.
     pub(super) async fn open(
-        StartingMachine { mut machine, bookmark: opened }: StartingMachine,
+        StartingMachine { mut machine, opened }: StartingMachine,
         own_version: u32,
         storage: &Arc<dyn Storage>,
         files: &ReplicaFiles,
@@ -69,12 +71,15 @@ impl Loaded {
         // repair is left out of this check. A repair also removes entries, but the leader sends those again, so
         // the bookmark must stay where it is.
         let whole_log = lost.is_none().then(|| log.clone());
+        let had = lost.unwrap_or_default().index.max(log.terms.last().index);
+        let own_folder = folder.clone().filter(|_| location == StateLocation::Folder);
         let work = move || {
             let clusters = folder.as_ref().map(StateFolder::clusters).unwrap_or_default();
             let bookmark = match saved {
                 Some(saved) => decode(&saved, own_version),
                 None => {
-                    open_or_replace(&mut *machine, opened, own_version, folder.as_ref(), &*storage)
+                    let node = (own_version, had);
+                    open_or_replace(&mut *machine, opened, node, folder.as_ref(), &*storage)
                         .and_then(|found| {
                             let Some(found) = found else { return Ok(None) };
                             match whole_log.and_then(|log| found.cut_off_at(&log, &clusters)) {
@@ -86,10 +91,11 @@ impl Loaded {
                         })
                 }
             };
-            (machine, bookmark, clusters)
+            let has_old_files = folder.as_ref().is_some_and(StateFolder::has_old_files);
+            (machine, bookmark, clusters, has_old_files)
         };
         let done = Job::OpenDatabase.run(runtime, work).await;
-        let (mut machine, bookmark, clusters) = done.map_err(unfinished)?;
+        let (mut machine, bookmark, clusters, has_old_files) = done.map_err(unfinished)?;
         let refused = |problem| StartError::Database { problem };
         let bookmark = bookmark.map_err(|unusable| match unusable {
             Unusable::Damaged(problem) if location == StateLocation::Folder => {
@@ -110,7 +116,12 @@ impl Loaded {
                 machine = complete_installation(machine, bookmark, log, for_stub, runtime).await?;
             }
         }
-        let database = Some(Opened { bookmark, cluster: clusters.first().copied() });
+        let database = Some(Opened {
+            bookmark,
+            cluster: clusters.first().copied(),
+            folder: own_folder,
+            rebuilt_at: has_old_files.then_some(had),
+        });
         Ok(Loaded { machine, database, location })
     }
 }
@@ -153,9 +164,9 @@ const KEEP_TOGETHER: &str = "keep or delete the database and the data directory 
 /// The machine of a replica whose storage is not open yet.
 pub(crate) struct StartingMachine {
     pub(crate) machine: Box<dyn Machine>,
-    /// The result of [`crate::Database::open`], while the database is open. An engine may replay its journal
-    /// each time that it opens, so [`Loaded::open`] does not open the database again.
-    bookmark: Option<Vec<u8>>,
+    /// The bookmark of the open database, or the damage of the database. An engine may replay its journal each time
+    /// that it opens, and hide the damage by that. So [`Loaded::open`] does not open the database again.
+    opened: Option<Result<Vec<u8>, String>>,
 }
 
 /// The result of opening a database, before the restarting replica examines its log.
@@ -164,11 +175,30 @@ pub(crate) struct Inspected {
     pub(crate) last: LogIndex,
     /// The folder of a damaged database, and the text of the engine's error.
     damage: Option<(PathBuf, String)>,
+    /// Whether a failure is recorded, so that the database may be usable if no source for a rebuild exists.
+    pub(crate) has_record: bool,
 }
 
 impl Inspected {
-    pub(crate) fn at(last: LogIndex) -> Inspected {
-        Inspected { last, damage: None }
+    fn at(last: LogIndex) -> Inspected {
+        Inspected { last, damage: None, has_record: false }
+    }
+
+    fn damaged(folder: &StateFolder, cause: String) -> Inspected {
+        let has_record = folder.recorded().is_some();
+        Inspected { last: LogIndex::ZERO, damage: Some((folder.path.clone(), cause)), has_record }
+    }
+
+    /// Like [`StartingMachine::inspect`], for `Begin::storage`. It notices only lost files and recorded damage.
+    pub(crate) fn without_machine(
+        folder: &StateFolder,
+        may_rebuild: bool,
+    ) -> Result<Option<Inspected>, StorageError> {
+        if folder.has_lost_database()? {
+            return Ok(Some(Inspected::at(LogIndex::ZERO)));
+        }
+        let proof = folder.recorded().filter(|(it, _)| may_rebuild && *it == Evidence::Proof);
+        Ok(proof.map(|(_, cause)| Inspected::damaged(folder, cause)))
     }
 
     /// Adds the damage of the database to `error`, which is the first damage that the storage has found.
@@ -186,19 +216,27 @@ impl Inspected {
 
 impl StartingMachine {
     pub(crate) fn new(machine: Box<dyn Machine>) -> StartingMachine {
-        StartingMachine { machine, bookmark: None }
+        StartingMachine { machine, opened: None }
     }
 
-    /// Opens the database in `folder`, and leaves it open. The caller has locked the data directory. This
-    /// function blocks.
-    pub(crate) fn inspect(&mut self, folder: &StateFolder) -> Result<Inspected, StorageError> {
+    /// Opens the database in `folder`, and leaves it open. The caller has locked the data directory.
+    /// `may_rebuild` is false if the replica has found no source for a rebuild. This function blocks.
+    pub(crate) fn inspect(
+        &mut self,
+        folder: &StateFolder,
+        may_rebuild: bool,
+    ) -> Result<Inspected, StorageError> {
+        self.opened = None;
         // An empty folder is not opened. Opening it would create a new database, and a later backup or
         // recovery would not notice that the real database is lost.
         if folder.is_empty()? {
             return folder.create().map(|()| Inspected::at(LogIndex::ZERO));
         }
-        let found = open_files(&mut *self.machine, Some(folder))
-            .and_then(|saved| decode(self.bookmark.insert(saved), u32::MAX));
+        let found = open_checked(&mut *self.machine, folder, may_rebuild).and_then(|saved| {
+            let found = decode(&saved, u32::MAX);
+            self.opened = Some(Ok(saved));
+            found
+        });
         // A database that is too new or belongs to another cluster must be refused, not repaired. A result of
         // 0 would mark the database as lost, and begin a repair. So the result is `u64::MAX`, which lets the
         // start go on to the step that refuses the database.
@@ -207,7 +245,8 @@ impl StartingMachine {
             Ok(Some(found)) if found.other_cluster(&folder.clusters()).is_some() => Ok(refused),
             Ok(found) => Ok(Inspected::at(found.map_or(LogIndex::ZERO, |it| it.index()))),
             Err(Unusable::Damaged(cause)) => {
-                Ok(Inspected { last: LogIndex::ZERO, damage: Some((folder.path.clone(), cause)) })
+                self.opened = Some(Err(cause.clone()));
+                Ok(Inspected::damaged(folder, cause))
             }
             Err(Unusable::Other(StartError::Storage(error))) => Err(error),
             Err(Unusable::Other(_)) => Ok(refused),
@@ -216,34 +255,43 @@ impl StartingMachine {
 
     /// Closes the database of a replica that does not start now. This function blocks.
     pub(crate) fn close(&mut self) {
-        self.bookmark = None;
-        if let Err(error) = self.machine.open(None) {
-            tracing::warn!(error = %with_causes(&error), "cannot close the database");
+        self.opened.take_if(|opened| opened.is_ok());
+        close(&mut *self.machine);
+    }
+
+    /// Like [`StateFolder::record_if_lost`], for damage that another voter repairs.
+    pub(crate) fn give_up_if_lost(&mut self, damage: &StorageError) {
+        if damage.is_lost_database() && !matches!(self.opened, Some(Err(_))) {
+            self.opened = Some(Err(damage.to_string()));
         }
     }
 }
 
-/// Opens the database, unless `opened` has its bookmark already. Replaces a damaged database with an empty one,
-/// unless the snapshot is a stub. With a stub, the damaged database is this node's only copy of the state.
+/// Opens the database, unless `opened` has the result already. Replaces a damaged database with an empty one,
+/// unless the snapshot is a stub. With a stub, the damaged database is this node's only copy of the state. `had` is
+/// the last entry that the node has ever had.
 fn open_or_replace(
     machine: &mut dyn Machine,
-    opened: Option<Vec<u8>>,
-    own_version: u32,
+    opened: Option<Result<Vec<u8>, String>>,
+    (own_version, had): (u32, LogIndex),
     folder: Option<&StateFolder>,
     storage: &dyn Storage,
 ) -> Result<Option<Bookmark>, Unusable> {
-    let Some(folder) = folder else { return open(machine, own_version, None) };
-    folder.mark_used()?;
-    let was_empty = folder.is_empty()?;
-    let found = match opened {
-        Some(saved) => decode(&saved, own_version),
-        None => open(machine, own_version, Some(folder)),
+    let Some(folder) = folder else {
+        return decode(&machine.open(None).map_err(|it| Unusable::other(&it))?, own_version);
     };
-    if was_empty && matches!(found, Ok(None)) && has_stub(storage)? {
+    folder.mark_used()?;
+    let has_stub = has_stub(storage)?;
+    if folder.is_empty()? && !folder.is_partly_deleted()? {
+        folder.remove_records()?;
+        let found = open(machine, own_version, folder);
+        if !has_stub || !matches!(found, Ok(None)) {
+            return found;
+        }
         // The stub refers to a database that is gone. `open` has just created an empty database in its place.
         // The empty database is deleted again, because otherwise the next start would not notice the loss.
         machine.open(None).map_err(StorageError::io("close", &folder.path))?;
-        folder.delete_database()?;
+        folder.empty_with(|| folder.clear())?;
         let problem = format!(
             "the database in {} is lost; start the node through `ServeOptions` or `Begin::storage`, \
              which rebuild it",
@@ -251,14 +299,31 @@ fn open_or_replace(
         );
         return Err(Unusable::Other(StartError::Database { problem }));
     }
-    let Err(Unusable::Damaged(problem)) = &found else { return found };
-    if has_stub(storage)? {
-        return found;
+    let saved = match (opened, folder.recorded()) {
+        (Some(Err(cause)), _) => Err(Unusable::Damaged(cause)),
+        (_, Some((Evidence::Proof, cause))) if !has_stub => Err(Unusable::Damaged(cause)),
+        (Some(Ok(saved)), _) => Ok(saved),
+        (None, _) => open_checked(machine, folder, !has_stub),
+    };
+    let path = folder.path.display();
+    match saved.and_then(|saved| decode(&saved, own_version)) {
+        // `Begin::storage` learns only from the record that the next start needs a source.
+        Err(Unusable::Damaged(problem)) if has_stub => {
+            folder.record(Evidence::Proof, &problem);
+            return Err(Unusable::Damaged(problem));
+        }
+        Err(Unusable::Damaged(problem)) => {
+            tracing::warn!(%path, %problem, "replacing a damaged database");
+        }
+        // An engine may have lost the bookmark and kept rows, to which the node would apply its entries again.
+        Ok(None) if !has_stub && has_entries(had) => {
+            tracing::info!(%path, "replacing a database without a bookmark");
+        }
+        found @ (Ok(_) | Err(Unusable::Other(_))) => return found,
     }
-    tracing::warn!(path = %folder.path.display(), %problem, "replacing a damaged database");
-    machine.open(None).map_err(StorageError::io("close", &folder.path))?;
-    folder.delete_database()?;
-    open(machine, own_version, Some(folder))
+    close(machine);
+    folder.set_aside()?;
+    open(machine, own_version, folder)
 }
 
 /// Checks that a node with this `log` could start on the database in `folder`, and reads the whole state.
@@ -272,7 +337,7 @@ pub(crate) fn verify(
     clusters: &[ClusterId],
 ) -> Result<Option<SnapshotMeta>, String> {
     let version = machine.version();
-    let found = open(machine, version, Some(folder)).map_err(|unusable| match unusable {
+    let found = open(machine, version, folder).map_err(|unusable| match unusable {
         Unusable::Damaged(problem) => format!("it is damaged: {problem}"),
         Unusable::Other(StartError::Database { problem }) => problem,
         Unusable::Other(error) => with_causes(&error),
@@ -286,8 +351,7 @@ pub(crate) fn verify(
         }
         let lacks_stub = bookmark.lacks_stub(log, clusters);
         bookmark.check(log, lacks_stub.then_some(bookmark.meta.last), clusters)?;
-        let read = || machine.verify().and_then(|()| machine.snapshot().write_to(&mut io::sink()));
-        let (read, _) = versions::write_in(bookmark.header.version, read);
+        let read = read_whole(machine, bookmark.header.version);
         read.map_err(|error| format!("it cannot be read: {}", with_causes(&error)))?;
         Ok(lacks_stub.then_some(bookmark.meta))
     });
@@ -318,31 +382,9 @@ fn move_to(
 fn open(
     machine: &mut dyn Machine,
     own_version: u32,
-    folder: Option<&StateFolder>,
+    folder: &StateFolder,
 ) -> Result<Option<Bookmark>, Unusable> {
     decode(&open_files(machine, folder)?, own_version)
-}
-
-/// Returns the bytes of the bookmark.
-fn open_files(
-    machine: &mut dyn Machine,
-    folder: Option<&StateFolder>,
-) -> Result<Vec<u8>, Unusable> {
-    folder.map(StateFolder::create).transpose()?;
-    if folder.map(StateFolder::is_partly_deleted).transpose()? == Some(true) {
-        return Err(Unusable::Damaged("the node has begun to delete it".to_owned()));
-    }
-    let path = folder.map(|folder| &*folder.path);
-    match (machine.open(path), path) {
-        (Ok(saved), _) => Ok(saved),
-        (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(Unusable::Damaged(with_causes(&error)))
-        }
-        (Err(error), Some(path)) => {
-            Err(StorageError::io("open the database in", path)(error).into())
-        }
-        (Err(error), None) => Err(Unusable::other(&error)),
-    }
 }
 
 fn decode(saved: &[u8], own_version: u32) -> Result<Option<Bookmark>, Unusable> {

@@ -260,6 +260,7 @@ impl Starting {
             known_voter: self.known_voter,
             check,
             program: compared.filter(Program::is_identifiable).map(Arc::new),
+            scrub_pace: shared_limits.as_ref().map(|it| Arc::clone(&it.scrub_pace)),
         };
         let mut io = Io::new(parts, stop, &options, shared_limits);
         io.baseline = baseline;

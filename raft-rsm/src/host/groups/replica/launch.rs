@@ -111,14 +111,16 @@ async fn launch(
     let connector = parts.hosts.of_group(group);
     let log = Arc::clone(&parts.log);
     let options = Arc::clone(&parts.options);
+    let may_rebuild = !replica.progress.read(|it| it.lacked_source);
     let open = move || {
         let storage = log.storage(group)?;
-        let (mut machine, database) = inspect(make(group), &storage)?;
+        let (mut machine, database) = inspect(make(group), &storage, may_rebuild)?;
         let mut damage = storage.verify(database.as_ref().map(|it| it.last))?;
         if let Some((damage, database)) = damage.as_mut().zip(database) {
             database.explain(&mut damage.loss.error);
             // The replica releases its storage while it waits for another voter.
             machine.close();
+            machine.give_up_if_lost(&damage.loss.error);
         }
         Ok::<_, StorageError>((storage, damage, machine, options(group)))
     };
@@ -177,11 +179,13 @@ async fn launch(
 fn inspect(
     mut machine: Box<dyn Machine>,
     storage: &ReplicaStorage,
+    may_rebuild: bool,
 ) -> Result<(StartingMachine, Option<Inspected>), StorageError> {
     machine.share_process();
     let has_database = machine.commits();
     let mut machine = StartingMachine::new(machine);
-    let database = has_database.then(|| machine.inspect(&storage.state_folder())).transpose()?;
+    let inspect = || machine.inspect(&storage.state_folder(), may_rebuild);
+    let database = has_database.then(inspect).transpose()?;
     Ok((machine, database))
 }
 
@@ -196,7 +200,7 @@ impl Replica {
         let log = Arc::clone(&parts.log);
         let check = move || {
             let storage = log.storage(group)?;
-            let (mut machine, database) = inspect(make(group), &storage)?;
+            let (mut machine, database) = inspect(make(group), &storage, true)?;
             if database.is_some() {
                 machine.close();
             }

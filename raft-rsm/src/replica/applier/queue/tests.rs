@@ -36,6 +36,7 @@ fn queued(queue: &Queue) -> Vec<String> {
         Work::EndWaits => "end waits".to_owned(),
         Work::KeepQueries(ids) => format!("keep {}", ids.len()),
         Work::Commit => "commit".to_owned(),
+        Work::Scrub => "scrub".to_owned(),
         Work::TryMigrations { .. } => "try migrations".to_owned(),
         Work::Snapshot { .. } | Work::Stub | Work::Save | Work::Install(..) | Work::Freeze(_) => {
             "snapshot".to_owned()
