@@ -1,4 +1,4 @@
-//! The only error for which a node gives up its database.
+//! The errors that prove a fault of this node's disk.
 
 use std::io;
 

@@ -66,7 +66,7 @@ impl SqlError {
         locks.contains(&self.code) || self.code == ffi::SQLITE_IOERR_SHMMAP
     }
 
-    /// Converts the error to the kinds by which [`raft_rsm::Database`] recognizes damage and a full disk.
+    /// Converts the error to the kinds by which [`raft_rsm::Database`] tells damage from other failures.
     pub(crate) fn into_io(mut self) -> io::Error {
         if self.lacks_file_system_support() {
             self.message +=
@@ -75,6 +75,8 @@ impl SqlError {
         let kind = match () {
             () if self.is_damage() => io::ErrorKind::InvalidData,
             () if self.is_full() => io::ErrorKind::StorageFull,
+            () if self.primary_code() == ffi::SQLITE_BUSY => io::ErrorKind::ResourceBusy,
+            () if self.primary_code() == ffi::SQLITE_NOMEM => io::ErrorKind::OutOfMemory,
             () => io::ErrorKind::Other,
         };
         io::Error::new(kind, self)
@@ -97,6 +99,11 @@ impl From<rusqlite::Error> for SqlError {
 
 pub(crate) fn to_io(error: rusqlite::Error) -> io::Error {
     SqlError::from(error).into_io()
+}
+
+/// Returns an error after which the node keeps its database, because the other nodes may have the same problem.
+pub(crate) fn refusal(problem: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, problem)
 }
 
 /// Repeats `open` for up to a minute while the process has no free descriptor, as the node does for its log.

@@ -13,7 +13,7 @@
 //! .incoming-*    while the leader's snapshot arrives; it then becomes restoring.db
 //! restoring.db   while a snapshot is restored, or the database shrinks
 //! restored.db    the same file once it is saved, until it has replaced the database
-//! damaged        a page has changed on this disk, so the next start rebuilds the database
+//! damaged        written by earlier releases after a page had changed on this disk
 //! ```
 
 use std::fs::{self, File};
@@ -26,7 +26,7 @@ use rusqlite::{Connection, OpenFlags};
 use crate::bookmark::{self, CommitId};
 use crate::checksums::CHECKSUMS;
 use crate::damage::Damage;
-use crate::error::{to_io, wait_for_descriptors};
+use crate::error::{refusal, to_io, wait_for_descriptors};
 use crate::image::Size;
 use crate::incoming::Incoming;
 use crate::pages::{Found, Pages};
@@ -55,14 +55,12 @@ pub(crate) struct Folder {
 
 impl Folder {
     /// Cleans up after a restore: `restoring.db` is deleted, and `restored.db` replaces the database. Then
-    /// fails if the database is known to be damaged.
+    /// fails if an earlier release has marked the database as damaged.
     pub(crate) fn recover(&self) -> io::Result<()> {
         self.remove(RESTORING)?;
         self.remove(RESTORING_JOURNAL)?;
         if self.path.join(RESTORED).try_exists()? {
-            [WAL, SHARED_MEMORY, CHECKSUMS, DAMAGED]
-                .into_iter()
-                .try_for_each(|name| self.remove(name))?;
+            [WAL, SHARED_MEMORY, CHECKSUMS].into_iter().try_for_each(|name| self.remove(name))?;
             self.sync()?;
             self.rename(RESTORED, DATABASE)?;
         }
@@ -81,15 +79,20 @@ impl Folder {
         private_file::prepare(&self.path.join(DATABASE));
         let connection = self.connect().map_err(|error| self.diagnose(error))?;
         let writer = Writer::new(connection, self.add_functions).map_err(io::Error::other)?;
-        let (writer, found) = self.prepare(writer).map_err(|error| self.diagnose(error))?;
+        let prepared = self.prepare(writer).map_err(|error| self.diagnose(error))?;
+        let Some((writer, found)) = prepared else {
+            let error = self.diagnose(SqlError::new(format!(
+                "{DATABASE} was not created by a node; move it away, and pass it to the command `restore`"
+            )));
+            return Err(if error.kind() == io::ErrorKind::Other { refusal(error) } else { error });
+        };
         let wal = File::options().read(true).write(true).open(self.path.join(WAL))?;
         if !had_wal {
             self.sync()?;
         }
         let pages = Pages::open(&self.path.join(DATABASE), wal, &found, &writer.connection);
-        // Closing the connection overwrites the old pages, so the next start would not find this damage again.
-        if let Some(damage) = pages.as_ref().err().filter(|error| Damage::is_cause_of(error)) {
-            self.mark_damaged(&damage.to_string());
+        if pages.as_ref().is_err_and(Damage::is_cause_of) {
+            writer.keep_wal();
         }
         Ok((writer, pages?))
     }
@@ -114,16 +117,15 @@ impl Folder {
         Ok(())
     }
 
-    fn prepare(&self, mut writer: Writer) -> Result<(Writer, Found), SqlError> {
+    /// Returns `None` if the database is not that of a node.
+    fn prepare(&self, mut writer: Writer) -> Result<Option<(Writer, Found)>, SqlError> {
         let has = |sql| writer.connection.prepare(sql).and_then(|mut it| it.exists([]));
         // One damaged byte can make the schema look empty. So a database counts as new only if it also has at
         // most one page.
         let is_new =
             !has("SELECT 1 FROM sqlite_schema")? && Size::of(&writer.connection)?.pages <= 1;
         if !is_new && !has("SELECT 1 FROM sqlite_schema WHERE name = '_raft_bookmark'")? {
-            return Err(SqlError::new(format!(
-                "{DATABASE} was not created by a node; move it away, and pass it to the command `restore`"
-            )));
+            return Ok(None);
         }
         let mode = writer
             .connection
@@ -152,7 +154,7 @@ impl Folder {
         let frames =
             writer.connection.query_one("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1)).ok();
         let is_checkpointed = rusqlite::version_number() < 3_051_000;
-        Ok((writer, Found { commit, page_bytes, pages, frames, is_checkpointed }))
+        Ok(Some((writer, Found { commit, page_bytes, pages, frames, is_checkpointed })))
     }
 
     /// Returns the error for a database that does not open. The checksums decide whether the database is
@@ -176,7 +178,7 @@ impl Folder {
                 Err(failure) => return failure,
             };
         match differences.as_deref() {
-            Some([]) => io::Error::other(format!("{error}; all pages match their checksums")),
+            Some([]) => refusal(format!("{error}; all pages match their checksums")),
             Some([page]) => Damage::Page(*page).into(),
             // Several differing pages do not prove that the database is damaged, because the checksums may
             // belong to another database file.
@@ -244,23 +246,6 @@ impl Folder {
         wait_for_descriptors(|| File::options().write(true).open(self.path.join(RESTORING)))?
             .sync_all()?;
         self.rename(RESTORING, RESTORED)
-    }
-
-    /// Writes the file `damaged`, which makes the next start rebuild the database. Without the file, that
-    /// start might not read the damaged page, and so not notice the damage. Returns `problem` with advice for
-    /// the operator.
-    pub(crate) fn mark_damaged(&self, problem: &str) -> String {
-        let marker = self.path.join(DAMAGED);
-        let problem = format!(
-            "{problem} (to use it as it is, delete {} and {CHECKSUMS} beside it)",
-            marker.display()
-        );
-        match wait_for_descriptors(|| private_file::write(&marker, &problem)) {
-            Ok(()) => format!(
-                "{problem}; restart the node, which then rebuilds the database if its log or another node has the state"
-            ),
-            Err(_) => format!("{problem}; move {} away, and restart the node", self.path.display()),
-        }
     }
 
     /// Returns the path of a file for SQLite. A relative path gets the prefix `./`, because SQLite would read

@@ -22,6 +22,7 @@ use rusqlite::Connection;
 use crate::bookmark::{self, CommitId};
 use crate::checksums::{ChecksumFile, Checksums, Stored};
 use crate::damage::Damage;
+use crate::error::refusal;
 use crate::image::Size;
 use crate::raw::{open_shared, prepare_buffer, read_at};
 use crate::schema::check_tables;
@@ -431,7 +432,7 @@ fn check_by_sqlite(database: &Path, connection: &Connection) -> io::Result<()> {
             Err(Damage::Unchecked(problem).into())
         }
         // A changed collation causes such a finding on all nodes, so this one must not delete its database.
-        Some(problem) => Err(io::Error::other(format!(
+        Some(problem) => Err(refusal(format!(
             "state.db has lost its checksums in a crash, and SQLite finds: {problem}; if the other nodes are \
              healthy, wipe this one; to use the database as it is, delete the file `checksums` beside it"
         ))),

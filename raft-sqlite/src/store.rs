@@ -12,13 +12,12 @@ use std::time::{Duration, Instant};
 
 use raft_rsm::ReadScope;
 use rusqlite::Connection;
-use rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
 
 use crate::bookmark::{self, CommitId};
 use crate::checkpoints::Checkpoints;
 use crate::checksums::{CHECKSUMS, ChecksumFile};
 use crate::damage::Damage;
-use crate::error::{to_io, wait_for_descriptors, wait_for_descriptors_while, wait_while};
+use crate::error::{refusal, to_io, wait_for_descriptors, wait_for_descriptors_while, wait_while};
 use crate::folder::Folder;
 use crate::image::{self, Head, statements};
 use crate::incoming::Incoming;
@@ -68,7 +67,7 @@ pub(crate) struct Store {
     used_at: Mutex<Instant>,
     /// When `suspect_damage` last checked all pages.
     searched_at: Mutex<Option<Instant>>,
-    /// The damage that was found, with advice. Each later use of the database fails.
+    /// The damage that was found. Each later use of the database fails.
     damage: OnceLock<String>,
     /// Whether the first migration is postponed until an entry has a date.
     pub(crate) lacks_schema: AtomicBool,
@@ -214,7 +213,10 @@ impl Store {
         self.wants_commit.store(false, Ordering::Relaxed);
         // Once SQLite has committed, no error may have the kind `StorageFull`. That kind tells the node that
         // the commit has not happened, and that it can try again.
-        let after_commit = |error| io::Error::other(self.failure(error));
+        let after_commit = |error| match self.failure(error) {
+            error if error.kind() == io::ErrorKind::InvalidData => error,
+            error => io::Error::other(error),
+        };
         match &mut *state {
             State::Open(open) => {
                 let Open { checkpoints, writer, file } = &mut **open;
@@ -389,20 +391,16 @@ impl Store {
         match file.map(|file| file.pages.check_all()) {
             Some(Err(found)) if Damage::is_cause_of(&found) => self.damaged(&found),
             Some(Err(failure)) => failure,
-            Some(Ok(())) => io::Error::other(format!(
-                "{error}; all pages match their checksums, so the files are kept"
-            )),
+            Some(Ok(())) => {
+                refusal(format!("{error}; all pages match their checksums, so the files are kept"))
+            }
             None => io::Error::other(error),
         }
     }
 
     fn damaged(&self, error: &io::Error) -> io::Error {
-        let mark = || {
-            self.folder
-                .as_ref()
-                .map_or_else(|| error.to_string(), |it| it.mark_damaged(&error.to_string()))
-        };
-        io::Error::new(io::ErrorKind::InvalidData, self.damage.get_or_init(mark).clone())
+        let problem = self.damage.get_or_init(|| error.to_string());
+        io::Error::new(io::ErrorKind::InvalidData, problem.clone())
     }
 
     /// Looks for damage after a query has failed with SQLite's error for a damaged database. A wrong
@@ -463,8 +461,8 @@ impl Store {
         drop(checkpoints);
         // Keeps SQLite from deleting the files of the WAL when the connection closes. On a full disk, they
         // could not be created again, and the database could not be reopened.
-        let _ = writer.connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
-        if wal_pages > KEPT_WAL_PAGES {
+        writer.keep_wal();
+        if wal_pages > KEPT_WAL_PAGES && self.damage.get().is_none() {
             let _ = writer.connection.busy_timeout(Duration::ZERO);
             let _ = writer.connection.execute_batch("PRAGMA main.wal_checkpoint(TRUNCATE)");
         }
@@ -481,6 +479,9 @@ impl Store {
         let file = lock(&self.file).take();
         if let Some(file) = &file {
             file.close();
+        }
+        if let (State::Open(open), Some(_)) = (&*state, self.damage.get()) {
+            open.writer.keep_wal();
         }
         *state = State::Ended;
     }

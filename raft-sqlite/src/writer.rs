@@ -19,7 +19,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use rusqlite::config::DbConfig::{SQLITE_DBCONFIG_ENABLE_FKEY, SQLITE_DBCONFIG_LEGACY_ALTER_TABLE};
+use rusqlite::config::DbConfig::{
+    SQLITE_DBCONFIG_ENABLE_FKEY, SQLITE_DBCONFIG_LEGACY_ALTER_TABLE,
+    SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
+};
 use rusqlite::{Connection, ffi};
 
 use crate::guard::{
@@ -124,6 +127,12 @@ impl Writer {
 
     pub(crate) fn version(&self) -> Result<u32, SqlError> {
         Ok(self.connection.pragma_query_value(None, "user_version", |row| row.get(0))?)
+    }
+
+    /// Keeps SQLite from moving the write-ahead log into the database when the connection closes. After damage, that
+    /// would overwrite the old pages, by which the next start finds the damage again.
+    pub(crate) fn keep_wal(&self) {
+        let _ = self.connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
     }
 
     pub(crate) fn wants_commit(&self) -> bool {

@@ -184,8 +184,10 @@ fn database_with_lost_checksums_is_checked_by_sqlite() {
     change_byte(&dir.path().join("state.db"), |bytes| last_position(bytes, "note 00"));
     // All nodes may have such an index, so this one keeps its database.
     let error = open(&dir).unwrap_err();
-    assert!(error.kind() == ErrorKind::Other && error.to_string().contains("notes"), "{error}");
-    assert!(!dir.path().join("damaged").exists());
+    assert!(
+        error.kind() == ErrorKind::Unsupported && error.to_string().contains("notes"),
+        "{error}"
+    );
 
     // Only this disk can have broken a page's count of its fragments.
     change_byte(&dir.path().join("state.db"), |bytes| {
@@ -202,6 +204,24 @@ fn torn_copy_of_a_page_in_the_write_ahead_log_is_no_damage() {
     let (mut machine, _) = open(&dir).unwrap();
     assert_eq!(query(&machine, "SELECT count(*) FROM words"), "4");
     machine.verify().unwrap();
+}
+
+#[test]
+fn mark_of_an_earlier_release_counts_as_damage() {
+    let (machine, dir) = filled();
+    drop(machine);
+    fs::write(dir.path().join("damaged"), "page 2 has changed").unwrap();
+    assert_eq!(open(&dir).unwrap_err().kind(), ErrorKind::InvalidData);
+}
+
+#[test]
+fn scrub_reports_damage_that_another_thread_has_found() {
+    let (mut machine, dir) = filled();
+    machine.open(Some(dir.path())).unwrap();
+    assert!(machine.scrub().unwrap().is_some());
+    change_byte(&dir.path().join("state.db"), |bytes| last_position(bytes, "note 00"));
+    machine.snapshot().write_to(&mut io::sink()).unwrap_err();
+    assert_eq!(machine.scrub().unwrap_err().kind(), ErrorKind::InvalidData);
 }
 
 #[test]
