@@ -14,6 +14,7 @@ mod faults;
 mod forwarding;
 mod limits;
 mod members;
+mod ordered;
 mod queries;
 mod snapshots;
 mod stalls;
