@@ -526,7 +526,7 @@ impl Context {
     /// Returns the date of this entry, by the wall clock of the leader. It is the same on every node.
     ///
     /// The date can go back, because each new leader takes it from its own clock. A wrong clock therefore
-    /// affects the date only while its node leads. For deadlines, use [`Context::time`], which never goes back.
+    /// affects the date only while its node leads. The example `local_events` expires values by their date.
     /// The date stays within 50 ms of the leader's clock. But a leader that still replays its log after a restart
     /// may give a command the date of an earlier entry.
     ///
