@@ -52,7 +52,9 @@ impl Head {
         let mut bookmark = Vec::new();
         let mut checksum = 0;
         let mut pieces = engine.scan(piece_key(0)..piece_key(head.pieces));
-        while let Some((_, piece)) = pieces.next()? {
+        for number in 0..head.pieces {
+            let found = pieces.next()?.filter(|(key, _)| *key == piece_key(number));
+            let (_, piece) = found.ok_or_else(|| damaged("a piece of its bookmark is lost"))?;
             checksum = XxHash64::oneshot(checksum, &piece);
             bookmark.extend(piece);
         }
