@@ -58,7 +58,7 @@ impl Trap {
         let is_set = *self.0.lock().unwrap() == Some(place);
         if is_set {
             // The hook would take long for its backtrace.
-            std::panic::resume_unwind(Box::new(format!("planted in {place:?}\n\x1b")));
+            std::panic::resume_unwind(Box::new(format!("planted in {place:?}\n\x1b[key")));
         }
     }
 }
@@ -217,8 +217,9 @@ fn stops_only_the_victim(site: &mut Site<Trapped>, trap: &Trap, places: &[In]) {
             block_on(victim.stopped()).to_string()
         });
         assert!(problem.contains("panicked"), "{place:?}: {problem}");
-        assert!(problem.contains(&format!(r"{place:?}\n\u{{1b}}")), "{problem:?}");
-        assert!(!has_line(&[&format!("planted in {place:?} ")]), "the log has a raw line end");
+        assert!(!problem.contains(char::is_control), "{problem:?}");
+        let is_raw_or_escaped_twice = has_line(&["\x1b[key"]) || has_line(&[r"\\u{1b}[key"]);
+        assert!(!is_raw_or_escaped_twice, "{place:?}");
         block_on(site.client.session().propose(&())).unwrap();
         trap.set(None);
         site.restart(VICTIM);
