@@ -17,9 +17,11 @@
 // | `head.rs` | the records that tie the bookmark to the rows |
 // | `table.rs` | the rows as the machine sees them |
 // | `checked.rs` | the checksums of the rows, and their sum |
+// | `cache.rs` | those checksums in memory |
 // | `overlay.rs` | reads an engine through a map of changes |
 // | `image.rs` | the format of snapshots |
 
+mod cache;
 mod checked;
 mod engine;
 mod head;

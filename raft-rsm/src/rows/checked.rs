@@ -13,11 +13,12 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
+use super::cache::{Cache, Summary};
 use super::overlay::{Overlay, Scan, after};
 use super::{Batch, Row, View, damaged, image};
 use crate::sync::lock;
@@ -70,42 +71,83 @@ pub(super) struct Checked {
     /// About how much memory the uncommitted changes take.
     pub(super) changed_bytes: usize,
     pass: Pass,
+    /// Frozen rows share the machine's cache, which is ahead of them.
+    cache: Arc<Mutex<Cache>>,
 }
 
 impl Checked {
-    pub(super) fn new(base: Arc<dyn View>, changes: Batch, totals: Totals) -> Checked {
+    pub(super) fn new(
+        base: Arc<dyn View>,
+        changes: Batch,
+        totals: Totals,
+        cache: Arc<Mutex<Cache>>,
+    ) -> Checked {
         let entries = Overlay::new(base, changes);
-        Checked { entries, totals, changed_bytes: 0, pass: Pass::default() }
+        Checked { entries, totals, changed_bytes: 0, pass: Pass::default(), cache }
     }
 
     pub(super) fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let stored = self.entries.get(&tagged(self.totals.checksum_tag(), key))?;
         let value = self.entries.get(&tagged(self.totals.value_tag(), key))?;
-        verify(value.as_ref().map(|value| checksum(key, value)), stored)?;
+        let found = value.as_ref().map(|value| summary(key, value));
+        if found.is_none() || lock(&self.cache).get(key) != Some(found) {
+            verify(found, self.entries.get(&tagged(self.totals.checksum_tag(), key))?)?;
+        }
         Ok(value)
     }
 
-    /// Changes the value of `key` from `old` to `new`.
-    pub(super) fn replace(&mut self, key: &[u8], old: Option<&[u8]>, new: Option<Vec<u8>>) {
+    /// Returns whether `key` had a row.
+    pub(super) fn set(&mut self, key: &[u8], value: Option<Vec<u8>>) -> io::Result<bool> {
+        let cached = lock(&self.cache).get(key);
+        let old = match cached {
+            Some(old) => old,
+            None => self.get(key)?.map(|value| summary(key, &value)),
+        };
+        if old.is_some() || value.is_some() {
+            self.replace(key, old, value);
+        }
+        Ok(old.is_some())
+    }
+
+    pub(super) fn replace(&mut self, key: &[u8], old: Option<Summary>, value: Option<Vec<u8>>) {
         /// The memory of two entries of a map, without their keys and values.
         const OVERHEAD_BYTES: usize = 200;
-        let new_checksum = new.as_ref().map(|value| checksum(key, value));
-        let old_checksum = old.map_or(0, |value| checksum(key, value));
-        let difference = new_checksum.unwrap_or(0).wrapping_sub(old_checksum);
+        self.changed_bytes += OVERHEAD_BYTES + 2 * key.len() + value.as_ref().map_or(0, Vec::len);
+        let new = value.as_ref().map(|value| summary(key, value));
+        lock(&self.cache).set(key, new);
+        let mut changes = lock(&self.entries.changes);
+        changes.insert(tagged(self.totals.checksum_tag(), key), new.map(|it| it.checksum.to_vec()));
+        changes.insert(tagged(self.totals.value_tag(), key), value);
+
+        let [old, new] = [old, new].map(Option::unwrap_or_default);
+        let growth = u64::from(new.image_bytes).wrapping_sub(old.image_bytes.into());
+        self.totals.image_bytes = self.totals.image_bytes.wrapping_add(growth);
+        let difference =
+            u64::from_le_bytes(new.checksum).wrapping_sub(u64::from_le_bytes(old.checksum));
         self.totals.sum = self.totals.sum.wrapping_add(difference);
         if key < &self.pass.next_key[..] {
             self.pass.sum = self.pass.sum.wrapping_add(difference);
         }
-        let [old_bytes, new_bytes] =
-            [old, new.as_deref()].map(|value| value.map_or(0, |it| image::bytes_of(key, it)));
-        let growth = (new_bytes as u64).wrapping_sub(old_bytes as u64);
-        self.totals.image_bytes = self.totals.image_bytes.wrapping_add(growth);
-        self.changed_bytes += OVERHEAD_BYTES + key.len() + new_bytes;
+    }
 
-        let mut changes = lock(&self.entries.changes);
-        let stored = new_checksum.map(|it| it.to_le_bytes().to_vec());
-        changes.insert(tagged(self.totals.checksum_tag(), key), stored);
-        changes.insert(tagged(self.totals.value_tag(), key), new);
+    /// Drops the changes, and continues with a generation that has no rows.
+    pub(super) fn clear(&mut self, totals: Totals) {
+        lock(&self.entries.changes).clear();
+        lock(&self.cache).clear();
+        self.totals = totals;
+        self.changed_bytes = 0;
+        self.pass = Pass::default();
+    }
+
+    /// Looks up each row, because a scan does not read all of an engine's indexes and filters.
+    pub(super) fn verify(&self) -> io::Result<()> {
+        let mut scan = self.scan(&[], None);
+        while let Some((key, value)) = scan.next()? {
+            verify(scan.last, self.entries.get(&tagged(self.totals.checksum_tag(), &key))?)?;
+            if self.entries.get(&tagged(self.totals.value_tag(), &key))? != Some(value) {
+                return Err(damaged("a lookup and a scan find different rows"));
+            }
+        }
+        scan.check_sum(self.totals)
     }
 
     /// Scans the rows from the key `start` on, and below `end`.
@@ -115,7 +157,7 @@ impl Checked {
             self.entries.scan(tagged(tag, start)..end)
         };
         let checksums = scan(self.totals.checksum_tag());
-        CheckedScan { checksums, values: scan(self.totals.value_tag()), sum: 0 }
+        CheckedScan { checksums, values: scan(self.totals.value_tag()), last: None, sum: 0 }
     }
 
     /// Continues the pass through all rows until `step` is used up. Returns whether the pass has ended.
@@ -123,12 +165,14 @@ impl Checked {
         let mut scan = self.scan(&self.pass.next_key, None);
         scan.sum = self.pass.sum;
         while let Some(row) = scan.next()? {
+            lock(&self.cache).passed(&row.0, scan.last.unwrap_or_default());
             if step.ends_with(&row) {
                 self.pass = Pass { next_key: after(&row.0), sum: scan.sum };
                 return Ok(false);
             }
         }
         scan.check_sum(self.totals)?;
+        lock(&self.cache).end_pass();
         self.pass = Pass::default();
         Ok(true)
     }
@@ -154,17 +198,21 @@ impl Step {
 pub(super) struct CheckedScan<'a> {
     checksums: Scan<'a>,
     values: Scan<'a>,
+    /// The summary of the latest row.
+    last: Option<Summary>,
     /// The sum of the rows so far.
     sum: u64,
 }
 
 impl CheckedScan<'_> {
     pub(super) fn next(&mut self) -> io::Result<Option<Row>> {
-        let stored = self.checksums.next()?.map(|(_, checksum)| checksum);
         let row = self.values.next()?.map(|(key, value)| (key[1..].to_vec(), value));
-        let checksum = row.as_ref().map(|(key, value)| checksum(key, value));
-        verify(checksum, stored)?;
-        self.sum = self.sum.wrapping_add(checksum.unwrap_or(0));
+        let is_of_row = |(key, _): &Row| row.as_ref().is_none_or(|row| row.0 == key[1..]);
+        let stored = self.checksums.next()?.filter(is_of_row).map(|(_, checksum)| checksum);
+        self.last = row.as_ref().map(|(key, value)| summary(key, value));
+        verify(self.last, stored)?;
+        self.sum =
+            self.sum.wrapping_add(u64::from_le_bytes(self.last.unwrap_or_default().checksum));
         Ok(row)
     }
 
@@ -177,18 +225,19 @@ impl CheckedScan<'_> {
     }
 }
 
-fn verify(checksum: Option<u64>, stored: Option<Vec<u8>>) -> io::Result<()> {
-    match (checksum, stored) {
+fn verify(found: Option<Summary>, stored: Option<Vec<u8>>) -> io::Result<()> {
+    match (found, stored) {
         (None, None) => Ok(()),
-        (Some(checksum), Some(stored)) if stored == checksum.to_le_bytes() => Ok(()),
+        (Some(found), Some(stored)) if stored == found.checksum => Ok(()),
         (Some(_), _) => Err(damaged("a row does not match its checksum")),
         (None, Some(_)) => Err(damaged("a row is lost")),
     }
 }
 
-/// A CRC would not do, because it is linear: the changes of two rows could cancel out in the sum.
-fn checksum(key: &[u8], value: &[u8]) -> u64 {
-    XxHash64::oneshot(XxHash64::oneshot(0, key), value)
+fn summary(key: &[u8], value: &[u8]) -> Summary {
+    // A CRC would not do, because it is linear: the changes of two rows could cancel out in the sum.
+    let checksum = XxHash64::oneshot(XxHash64::oneshot(0, key), value).to_le_bytes();
+    Summary { checksum, image_bytes: image::bytes_of(key, value).try_into().unwrap_or(u32::MAX) }
 }
 
 fn tagged(tag: u8, key: &[u8]) -> Vec<u8> {

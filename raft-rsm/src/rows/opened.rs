@@ -5,12 +5,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use std::{io, mem};
 
+use super::cache::Cache;
 use super::checked::{Checked, Step, Totals};
 use super::engine::call;
 use super::head::{self, Head};
 use super::overlay::{Overlay, after};
 use super::table::is_group;
-use super::{Batch, Engine, MemoryEngine, Row, Rows, damaged};
+use super::{Batch, Engine, MemoryEngine, Row, Rows};
 use crate::error::is_full;
 use crate::sync::lock;
 
@@ -33,6 +34,7 @@ pub(super) struct Opened {
 pub(super) struct Committed {
     engine: Arc<dyn Engine>,
     head: Head,
+    cache: Arc<Mutex<Cache>>,
     /// The view that all queries share until the next batch.
     latest: Option<Arc<Rows>>,
     /// The views that read the engine itself, because it has no snapshots.
@@ -47,7 +49,8 @@ impl Committed {
     }
 
     fn freeze(&mut self, changes: Batch, totals: Totals) -> io::Result<Arc<Rows>> {
-        let view = |base| Arc::new(Rows { checked: Checked::new(base, changes, totals) });
+        let cache = Arc::clone(&self.cache);
+        let view = |base| Arc::new(Rows { checked: Checked::new(base, changes, totals, cache) });
         if let Some(snapshot) = call(|| self.engine.snapshot())? {
             return Ok(view(snapshot.into()));
         }
@@ -75,21 +78,26 @@ impl Committed {
 
 impl Opened {
     /// Also returns the bookmark.
-    pub(super) fn new(engine: Arc<dyn Engine>) -> io::Result<(Opened, Vec<u8>)> {
+    pub(super) fn new(
+        engine: Arc<dyn Engine>,
+        cached_rows_max: usize,
+    ) -> io::Result<(Opened, Vec<u8>)> {
         let (head, bookmark) = Head::read(&Overlay::new(engine.clone(), Batch::new()))?;
-        let mut opened = Opened::at(engine, head);
+        let mut opened = Opened::at(engine, head, cached_rows_max);
         // A small state is thus checked whole before the node uses it.
         opened.rows.checked.scrub(Step::FULL)?;
         Ok((opened, bookmark))
     }
 
     pub(super) fn in_memory() -> Opened {
-        Opened::at(Arc::new(MemoryEngine::default()), Head::default())
+        Opened::at(Arc::new(MemoryEngine::default()), Head::default(), 0)
     }
 
-    fn at(engine: Arc<dyn Engine>, head: Head) -> Opened {
-        let rows = Rows { checked: Checked::new(engine.clone(), Batch::new(), head.totals) };
-        let committed = Committed { engine, head, latest: None, unprotected: Vec::new() };
+    fn at(engine: Arc<dyn Engine>, head: Head, cached_rows_max: usize) -> Opened {
+        let cache = Arc::new(Mutex::new(Cache::new(cached_rows_max)));
+        let checked = Checked::new(engine.clone(), Batch::new(), head.totals, Arc::clone(&cache));
+        let rows = Rows { checked };
+        let committed = Committed { engine, head, cache, latest: None, unprotected: Vec::new() };
         let garbage = head.totals.of_other_generation().keys();
         Opened { rows, committed: Arc::new(Mutex::new(committed)), garbage }
     }
@@ -154,16 +162,13 @@ impl Opened {
         &mut self,
         rows: &mut dyn Iterator<Item = io::Result<Row>>,
     ) -> io::Result<()> {
-        let (engine, totals) = {
-            let committed = lock(&self.committed);
-            (Arc::clone(&committed.engine), committed.head.totals.of_other_generation())
-        };
+        let totals = lock(&self.committed).head.totals.of_other_generation();
         tracing::info!("replacing all rows");
         self.garbage = totals.keys();
         while !self.garbage.is_empty() {
             self.delete_garbage()?;
         }
-        self.rows = Rows { checked: Checked::new(engine, Batch::new(), totals) };
+        self.rows.checked.clear(totals);
         let mut previous = None;
         for row in rows {
             let (key, value) = row?;
@@ -184,18 +189,6 @@ impl Opened {
         }
         tracing::info!(bytes = self.rows.checked.totals.image_bytes, "replaced all rows");
         Ok(())
-    }
-
-    /// Looks up each row, because a scan does not read all of an engine's indexes and filters.
-    pub(super) fn verify(&self) -> io::Result<()> {
-        let checked = &self.rows.checked;
-        let mut scan = checked.scan(&[], None);
-        while let Some((key, value)) = scan.next()? {
-            if checked.get(&key)? != Some(value) {
-                return Err(damaged("a lookup and a scan find different rows"));
-            }
-        }
-        scan.check_sum(checked.totals)
     }
 
     /// Does one step of the work in the background, and returns the pause until the next one.
@@ -243,7 +236,7 @@ pub fn adopt(
     mut rows: impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>>,
     bookmark: &[u8],
 ) -> io::Result<()> {
-    let (mut opened, _) = Opened::new(Arc::new(engine))?;
+    let (mut opened, _) = Opened::new(Arc::new(engine), 0)?;
     opened.restore(&mut rows)?;
     opened.save(bookmark)
 }

@@ -11,7 +11,7 @@ use super::engine::call;
 use super::image::{self, Image};
 use super::opened::Opened;
 use super::table::or_stop;
-use super::{Engine, RowMachine};
+use super::{Engine, RowMachine, cache};
 use crate::sync::lock;
 use crate::versions::{LIBRARY_WITH_SUM_OF_ROWS, Rules};
 use crate::{Admission, Authorization, Context, Database, Reader, SnapshotView, StateMachine};
@@ -23,6 +23,7 @@ pub struct RowStore<M> {
     machine: Arc<M>,
     open: Box<Open>,
     opened: Opened,
+    cached_rows_max: usize,
 }
 
 impl<M: RowMachine> RowStore<M> {
@@ -38,6 +39,7 @@ impl<M: RowMachine> RowStore<M> {
             machine: Arc::new(machine),
             open: Box::new(move |folder| Ok(Arc::new(open(folder)?))),
             opened: Opened::in_memory(),
+            cached_rows_max: cache::ROWS_MAX,
         }
     }
 }
@@ -123,7 +125,7 @@ impl<M: RowMachine> Database<M::Query, M::Answer> for RowStore<M> {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
         self.opened = Opened::in_memory();
         let Some(folder) = folder else { return Ok(Vec::new()) };
-        let (opened, bookmark) = Opened::new(call(|| (self.open)(folder))?)?;
+        let (opened, bookmark) = Opened::new(call(|| (self.open)(folder))?, self.cached_rows_max)?;
         self.opened = opened;
         Ok(bookmark)
     }
@@ -137,7 +139,7 @@ impl<M: RowMachine> Database<M::Query, M::Answer> for RowStore<M> {
     }
 
     fn verify(&mut self) -> io::Result<()> {
-        self.opened.verify()
+        self.opened.rows.checked.verify()
     }
 
     fn scrub(&mut self) -> io::Result<Option<Duration>> {
@@ -156,6 +158,10 @@ impl<M: RowMachine> Database<M::Query, M::Answer> for RowStore<M> {
             let rows = or_stop(rows);
             machine.query_with_time(&rows, query, time)
         }))
+    }
+
+    fn share_process(&mut self) {
+        self.cached_rows_max = cache::SHARED_ROWS_MAX;
     }
 
     fn wants_commit(&self) -> bool {

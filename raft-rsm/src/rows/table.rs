@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
-use std::sync::Arc;
 use std::{fmt, io, iter};
 
-use super::checked::{Checked, Totals};
+use super::checked::Checked;
+use super::opened::Opened;
 use super::overlay::after;
-use super::{Batch, MemoryEngine, Row, damaged, image};
+use super::{Row, damaged, image};
 
 /// An engine takes 65,535 bytes. The tag needs one of them, and a bound [`after`] a key needs another.
 const STORED_KEY_BYTES_MAX: usize = 65_533;
@@ -35,13 +35,13 @@ impl Rows {
         or_stop(self.try_get(key.as_ref()))
     }
 
-    /// Sets the value of `key`, and returns its previous value.
-    pub fn insert(&mut self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Option<Vec<u8>> {
+    /// Sets the value of `key`, and returns whether it had one.
+    pub fn insert(&mut self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> bool {
         or_stop(self.set(key.as_ref(), Some(value.into())))
     }
 
-    /// Deletes the row of `key`, and returns its value.
-    pub fn remove(&mut self, key: impl AsRef<[u8]>) -> Option<Vec<u8>> {
+    /// Deletes the row of `key`, and returns whether it existed.
+    pub fn remove(&mut self, key: impl AsRef<[u8]>) -> bool {
         or_stop(self.set(key.as_ref(), None))
     }
 
@@ -93,30 +93,25 @@ impl Rows {
         }
     }
 
-    pub(super) fn set(&mut self, key: &[u8], new: Option<Vec<u8>>) -> io::Result<Option<Vec<u8>>> {
-        let old = self.checked.get(stored(key))?;
+    pub(super) fn set(&mut self, key: &[u8], new: Option<Vec<u8>>) -> io::Result<bool> {
         if !is_group(key) {
-            if old != new {
-                self.checked.replace(key, old.as_deref(), new);
-            }
-            return Ok(old);
+            return self.checked.set(key, new);
         }
-        let mut rows = rows_of_group(old.as_deref().unwrap_or_default())?;
+        let mut rows = rows_of_group(&self.checked.get(stored(key))?.unwrap_or_default())?;
         let previous = match new {
             Some(value) => rows.insert(key.to_vec(), value),
             None => rows.remove(key),
         };
         let mut group = Vec::new();
         rows.iter().try_for_each(|(key, value)| image::write_row(&mut group, key, value))?;
-        self.checked.replace(stored(key), old.as_deref(), Some(group).filter(|it| !it.is_empty()));
-        Ok(previous)
+        self.checked.set(stored(key), Some(group).filter(|it| !it.is_empty()))?;
+        Ok(previous.is_some())
     }
 }
 
 impl Default for Rows {
     fn default() -> Rows {
-        let engine = Arc::new(MemoryEngine::default());
-        Rows { checked: Checked::new(engine, Batch::new(), Totals::default()) }
+        Opened::in_memory().rows
     }
 }
 

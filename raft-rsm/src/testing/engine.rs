@@ -298,11 +298,11 @@ struct Numbers;
 
 impl RowMachine for Numbers {
     type Command = u64;
-    type Response = Option<Vec<u8>>;
+    type Response = bool;
     type Query = ();
     type Answer = Vec<(Vec<u8>, Vec<u8>)>;
 
-    fn apply(&self, rows: &mut Rows, _: &Context, number: u64) -> Option<Vec<u8>> {
+    fn apply(&self, rows: &mut Rows, _: &Context, number: u64) -> bool {
         let key = |number: u64| (number % 20).to_be_bytes();
         if number.is_multiple_of(3) {
             rows.remove(key(number - 1));
