@@ -43,7 +43,7 @@ use crate::Context;
 ///
 /// The state comes from the node's log or, with [`crate::ServeOptions`], from another node. The old files stay in the
 /// folder under hidden names until the new database has caught up, if the disk has room. Without a source, the node
-/// changes no file. It then starts if it can read the whole database.
+/// moves and deletes nothing. It then starts if it can read the whole database.
 ///
 /// [`StateMachine::database`]: crate::StateMachine::database
 /// [`StateMachine::query`]: crate::StateMachine::query
@@ -67,6 +67,7 @@ pub trait Database<Query, Answer> {
     /// # Errors
     /// An error or a panic makes the node [rebuild the database](Database#failures). Unless the kind is
     /// `InvalidData`, the node first makes sure that no file is locked, and that this method opens an empty folder.
+    /// It also rebuilds the database after two starts in a row whose process has ended during this call.
     /// To refuse the start and keep the files, as for a newer format, use [`io::ErrorKind::Unsupported`].
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
 

@@ -247,6 +247,20 @@ fn failed_open_is_rebuilt(kind: Kind) {
     }
 }
 
+#[test]
+fn database_is_rebuilt_after_two_opens_that_never_returned() {
+    let (mut site, _) = with_whole_log(Kind::Files);
+    let flaw = state_file(&site, 1, FLAW);
+    fs::write(&flaw, "").unwrap();
+    for attempts in 1..=2 {
+        fs::write(state_file(&site, 1, ".opening"), vec![0; attempts]).unwrap();
+        site.start(1);
+        wait_for_sum(&site, 1);
+        site.stop(1);
+        assert_eq!(flaw.exists(), attempts == 1);
+    }
+}
+
 fn lock_and_wrong_program_are_no_damage(kind: Kind) {
     let (mut site, bug) = found(kind, 3, true);
     site.stop(3);

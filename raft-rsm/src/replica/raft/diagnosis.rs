@@ -26,12 +26,13 @@ pub(super) fn open_checked(
     folder: &StateFolder,
     may_rebuild: bool,
 ) -> Result<Vec<u8>, Unusable> {
-    let Some((recorded, cause)) = folder.recorded() else { return open_files(machine, folder) };
+    let open = |machine: &mut dyn Machine| folder.count_open(|| open_files(machine, folder));
+    let Some((recorded, cause)) = folder.recorded() else { return open(machine) };
     // An engine can hang or abort on damaged files, so these are not opened without need.
     if may_rebuild && recorded == Evidence::Proof {
         return Err(Unusable::Damaged(cause));
     }
-    let saved = open_files(machine, folder)?;
+    let saved = open(machine)?;
     // The caller handles a bookmark that is empty or unreadable.
     let Ok(Some(bookmark)) = Bookmark::decode(&saved, machine.version()) else { return Ok(saved) };
     let path = folder.path.display();
@@ -54,7 +55,7 @@ pub(super) fn open_checked(
         return Err(Unusable::Damaged(problem));
     }
     tracing::warn!(%path, %problem, "using the database as it is; the next start checks it again");
-    open_files(machine, folder)
+    open(machine)
 }
 
 /// Reads the whole open database, whose state has the machine version `version`.

@@ -25,6 +25,11 @@ const OLD: &str = ".old";
 /// An empty folder that shows whether the engine can open any database.
 const TRIAL: &str = ".trial";
 
+/// Exists while the engine opens the database. Its length is the number of attempts that have not returned.
+const OPENING: &str = ".opening";
+/// An engine can hang or abort on damaged files. But a single such attempt may have been ended by the operator.
+const LOST_OPENS_MAX: u64 = 2;
+
 const CAUSE_BYTES_MAX: u64 = 4096;
 
 /// What a failure says about the database.
@@ -106,6 +111,12 @@ impl StateFolder {
     /// Returns the strongest recorded evidence, and its cause.
     pub(crate) fn recorded(&self) -> Option<(Evidence, String)> {
         let names = self.fs.list(&self.path).ok()?;
+        if names.iter().any(|name| name == OPENING) && self.lost_opens() >= LOST_OPENS_MAX {
+            return Some((
+                Evidence::Proof,
+                "two starts have ended while they opened it".to_owned(),
+            ));
+        }
         let is_recorded = |it: &Evidence| names.iter().any(|name| name == it.file_name());
         let evidence = [Evidence::Proof, Evidence::Suspicion].into_iter().find(is_recorded)?;
         let cause = read_file(&*self.fs, &self.path.join(evidence.file_name()), CAUSE_BYTES_MAX);
@@ -113,9 +124,23 @@ impl StateFolder {
         Some((evidence, format!("it has failed earlier: {cause}")))
     }
 
+    /// Calls `open`, and leaves a record if that never returns. A node must start even if it cannot write the record.
+    pub(crate) fn count_open<T>(&self, open: impl FnOnce() -> T) -> T {
+        let path = self.path.join(OPENING);
+        let attempts = self.lost_opens().saturating_add(1);
+        let _ = create_empty(&*self.fs, &path).and_then(|file| file.set_len(attempts));
+        let opened = open();
+        let _ = self.fs.remove(&path);
+        opened
+    }
+
+    fn lost_opens(&self) -> u64 {
+        self.fs.len_bytes(&self.path.join(OPENING)).unwrap_or(0)
+    }
+
     pub(crate) fn remove_records(&self) -> Result<(), StorageError> {
         let records = [Evidence::Proof, Evidence::Suspicion].map(Evidence::file_name);
-        self.remove_hidden(|name| records.contains(&name))
+        self.remove_hidden(|name| records.contains(&name) || name == OPENING)
     }
 
     /// Fails if the database is known to be damaged.
