@@ -215,7 +215,7 @@ struct ScanArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
-  kv-example import --cluster $CLUSTER book.txt --window 128
+  kv-example import --cluster $CLUSTER book.txt
   kv-example export --cluster $CLUSTER | cmp - book.txt
 
 Line 1 becomes the key 0000000001, and so on. The key `import` holds the number of lines, and whether the text ends with \
@@ -226,8 +226,8 @@ struct ImportArgs {
     cluster: ClientArgs,
     /// The text file: any bytes, split at line feeds; `-` reads stdin
     file: PathBuf,
-    /// The number of lines that are written concurrently
-    #[arg(long, value_name = "N", default_value = "64", value_parser = window)]
+    /// The most lines that are written concurrently
+    #[arg(long, value_name = "N", default_value = "2048", value_parser = window)]
     window: NonZeroUsize,
     /// Print a JSON object with the numbers of lines
     #[arg(long)]

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use raft_rsm::rows::RowStore;
-use raft_rsm::{Client, Session};
+use raft_rsm::{Session};
 use raft_service::stdio::say;
 use raft_service::{ClientArgs, Failure, Node, Service};
 
@@ -58,7 +58,10 @@ async fn run(command: Command) -> Result<(), Failure> {
     match command {
         Command::Put { key, value, client } => {
             let changes = vec![(key.into(), Some(value.into()))];
-            client.connect::<Store>()?.session().propose(&changes).await?;
+            let session = client.connect::<Store>()?.session();
+            let written = session.propose(&changes).await;
+            let _ = session.close().await; // After an error, the session expires by itself.
+            written?;
         }
         Command::Get { key, client } => {
             let value = client.connect::<Store>()?.query(&key.into()).await?;
@@ -66,15 +69,17 @@ async fn run(command: Command) -> Result<(), Failure> {
             say(&String::from_utf8_lossy(&value));
         }
         Command::Import { from, keyspace, client } => {
-            let count = import(&from, &keyspace, &client.connect()?).await?;
-            say(&format!("imported {count} rows"));
+            let session = client.connect()?.session();
+            let count = import(&from, &keyspace, &session).await;
+            let _ = session.close().await;
+            say(&format!("imported {} rows", count?));
         }
     }
     Ok(())
 }
 
 /// Sends the rows through the log, so that every node gets them. Returns their number.
-async fn import(from: &Path, name: &str, client: &Client<Store>) -> Result<u64, Failure> {
+async fn import(from: &Path, name: &str, session: &Session<Store>) -> Result<u64, Failure> {
     let refused =
         |problem: &str| Failure::environment(format!("cannot read {}: {problem}", from.display()));
     let failed = |error: fjall::Error| match matches!(error, fjall::Error::Locked) {
@@ -91,7 +96,6 @@ async fn import(from: &Path, name: &str, client: &Client<Store>) -> Result<u64, 
     }
     let rows = database.keyspace(name, Default::default).map_err(failed)?;
 
-    let session = client.session();
     let mut changes: Vec<Change> = Vec::new();
     let mut changes_bytes = 0;
     let mut count = 0;
@@ -99,14 +103,14 @@ async fn import(from: &Path, name: &str, client: &Client<Store>) -> Result<u64, 
         let (key, value) = row.into_inner().map_err(failed)?;
         let row_bytes = key.len() + value.len();
         if changes_bytes + row_bytes > COMMAND_BYTES {
-            send(&session, std::mem::take(&mut changes)).await?;
+            send(session, std::mem::take(&mut changes)).await?;
             changes_bytes = 0;
         }
         changes.push((Bytes::copy_from_slice(&key), Some(Bytes::copy_from_slice(&value))));
         changes_bytes += row_bytes;
         count += 1;
     }
-    send(&session, changes).await?;
+    send(session, changes).await?;
     Ok(count)
 }
 

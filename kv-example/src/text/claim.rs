@@ -5,19 +5,31 @@
 //! would do the same, but a full store admits only deletions.
 
 use bytes::Bytes;
-use ring::rand::{SystemRandom, generate};
+use futures::FutureExt;
+use futures::future::select_ok;
+use raft_rsm::request::IN_FLIGHT_MAX;
+use raft_rsm::{Client, Session};
 
 use super::import::{ImportError, Place};
-use super::{MANIFEST_KEY, Manifest};
+use super::{MANIFEST_KEY, Manifest, Statistics};
 use crate::clerk::Clerk;
-use crate::store::{Command, Condition, Response, Transaction, Version, Versioned, Write};
+use crate::store::{
+    Command, Condition, Response, Revision, Store, Transaction, Version, Versioned, Write,
+};
 
-/// The key that names the running import.
+/// The key whose version identifies the running import.
 const OWNER_KEY: &str = "import~";
+
+/// The longest average line for which an import uses an ordered session. Such a session has at most 1 MB under way,
+/// so the 64 commands of a plain session carry more if the lines are long.
+const ORDERED_LINE_BYTES_MAX: u64 = 8 * 1024;
 
 /// The right to change the text, until the next import begins.
 pub(super) struct Claim<'a> {
     clerk: &'a Clerk,
+    session: Session<Store>,
+    /// The most writes that should be under way at once.
+    pub(super) writes_max: usize,
     /// The stored manifest, or the default if there is none.
     pub(super) manifest: Manifest,
     pub(super) manifest_version: Version,
@@ -27,51 +39,65 @@ pub(super) struct Claim<'a> {
 impl<'a> Claim<'a> {
     /// Ends any other import. Until [`Claim::set`] has succeeded, the caller may delete only leftovers, because
     /// another import can hold the same claim.
-    pub(super) async fn take(clerk: &'a Clerk) -> Result<Claim<'a>, ImportError> {
+    pub(super) async fn take(clerk: &'a Clerk, text: Statistics) -> Result<Claim<'a>, ImportError> {
         let dismiss = Command::Delete { key: OWNER_KEY.to_owned(), version: None };
         clerk.client().propose_until_answered(&dismiss).await.map_err(Place::Manifest.failed())?;
         let (manifest, manifest_version) = read_manifest(clerk).await?;
-        Ok(Claim { clerk, manifest, manifest_version, owner_version: Version::ABSENT })
+        let client = clerk.client();
+        let has_short_lines = text.bytes <= text.lines * ORDERED_LINE_BYTES_MAX;
+        let (session, writes_max) = match has_short_lines && commits_rounds(client).await {
+            true => (client.session().ordered(), usize::MAX),
+            false => (client.session(), usize::try_from(IN_FLIGHT_MAX).unwrap_or(usize::MAX)),
+        };
+        let owner_version = Version::ABSENT;
+        Ok(Claim { clerk, session, writes_max, manifest, manifest_version, owner_version })
     }
 
-    /// Makes the writes, unless another import has begun. It is harmless if they are made twice.
-    pub(super) async fn write(&self, writes: Vec<Write>, place: Place) -> Result<(), ImportError> {
+    /// Makes the writes, unless another import has begun.
+    pub(super) fn write(
+        &self,
+        writes: Vec<Write>,
+        place: Place,
+    ) -> impl Future<Output = Result<Revision, ImportError>> + use<> {
         let conditions = vec![
             Condition { key: MANIFEST_KEY.to_owned(), version: self.manifest_version },
             Condition { key: OWNER_KEY.to_owned(), version: self.owner_version },
         ];
-        let command = Command::Transact(Transaction { conditions, writes });
-        let answered = self.clerk.client().propose_until_answered(&command).await;
-        let is_made =
-            matches!(answered.map_err(place.failed())?.response, Response::Committed { .. });
-        is_made.then_some(()).ok_or_else(contended)
+        let response = self.session.propose(&Command::Transact(Transaction { conditions, writes }));
+        response.map(move |response| {
+            let Response::Committed { revision } = response.map_err(place.failed())? else {
+                return Err(contended());
+            };
+            Ok(revision)
+        })
     }
 
     pub(super) async fn set(&mut self, manifest: Manifest) -> Result<(), ImportError> {
-        // Without random numbers, the versions still tell most imports apart.
-        let random = generate::<[u8; 8]>(&SystemRandom::new()).map(|random| random.expose());
-        let id = Bytes::from(format!("{:016x}", u64::from_le_bytes(random.unwrap_or_default())));
         let put = |key: &str, value| Write::Put { key: key.to_owned(), value, lease: None };
-        let writes = vec![put(MANIFEST_KEY, manifest.to_bytes()), put(OWNER_KEY, id.clone())];
-        match self.write(writes, Place::Manifest).await {
-            // A resent transaction fails if its first copy has succeeded. The id shows whether it has.
-            Ok(()) | Err(ImportError::Contended { .. }) => {}
-            Err(error) => return Err(error),
-        }
+        let writes = vec![put(MANIFEST_KEY, manifest.to_bytes()), put(OWNER_KEY, Bytes::new())];
+        let revision = self.write(writes, Place::Manifest).await?;
         let (stored, version) = read_manifest(self.clerk).await?;
         let owner = self.clerk.get(OWNER_KEY).await.map_err(Place::Manifest.failed())?;
-        let owner =
-            owner.filter(|owner| owner.value == id && stored == manifest).ok_or_else(contended)?;
-        *self =
-            Claim { manifest, manifest_version: version, owner_version: owner.version, ..*self };
+        let owner = owner.filter(|owner| owner.modified == revision && stored == manifest);
+        self.owner_version = owner.ok_or_else(contended)?.version;
+        self.manifest = manifest;
+        self.manifest_version = version;
         Ok(())
     }
 
-    /// Ends the import. If that fails, the next import deletes the key.
+    /// Ends the import. If that fails, the next import deletes the key, and the session expires.
     pub(super) async fn release(self) {
         let _ =
             self.write(vec![Write::Delete { key: OWNER_KEY.to_owned() }], Place::Manifest).await;
+        let _ = self.session.close().await;
     }
+}
+
+/// Before version 4 of the library, an ordered session commits only one command at a time.
+async fn commits_rounds(client: &Client<Store>) -> bool {
+    let statuses = Vec::from_iter(client.nodes().into_iter().map(|id| Box::pin(client.status(id))));
+    !statuses.is_empty()
+        && select_ok(statuses).await.is_ok_and(|(status, _)| status.library_version >= 4)
 }
 
 pub(super) async fn read_manifest(clerk: &Clerk) -> Result<(Manifest, Version), ImportError> {

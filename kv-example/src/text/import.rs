@@ -6,8 +6,8 @@ use std::io::BufRead;
 use std::num::NonZeroUsize;
 
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::stream::FuturesOrdered;
+use futures::{StreamExt, TryFutureExt};
 use raft_rsm::ClientError;
 
 use super::claim::{Claim, read_manifest};
@@ -21,6 +21,9 @@ const PAGE_KEYS: u32 = 256;
 /// The number of keys that one transaction deletes.
 const DELETED_KEYS_MAX: usize = 100;
 
+/// An import reads no further line while the lines in flight have this size.
+const WINDOW_BYTES_MAX: usize = 32 * 1024 * 1024;
+
 /// The highest number that fits into the key of a line.
 const LINE_NUMBER_MAX: u64 = 9_999_999_999;
 
@@ -30,7 +33,7 @@ pub struct Import<'a> {
     pub clerk: &'a Clerk,
     /// The result of a first pass over the text: its size, and whether it ends with a line feed.
     pub statistics: Statistics,
-    /// The number of requests in flight.
+    /// The most lines in flight.
     pub window: NonZeroUsize,
     /// Called after each line with the number of lines that are safely in the store.
     pub progress: &'a (dyn Fn(u64) + Sync),
@@ -220,7 +223,7 @@ impl Import<'_> {
         text: impl BufRead,
         inspection: Inspection,
     ) -> Result<Imported, ImportError> {
-        let mut claim = Claim::take(self.clerk).await?;
+        let mut claim = Claim::take(self.clerk, self.statistics).await?;
         let outcome = self.replace_under(&mut claim, text, &inspection).await;
         // After any other error, the cluster does not answer, or the leftovers belong to the next import.
         let is_decided = |error: &ImportError| {
@@ -320,12 +323,14 @@ impl Import<'_> {
         source: &mut Source<'_, impl BufRead>,
     ) -> Result<Imported, ImportError> {
         let mut stored = StoredLines::after(self.clerk, area, 0);
-        let mut in_flight = FuturesUnordered::new();
+        let window = self.window.get().min(claim.writes_max);
+        let mut in_flight = FuturesOrdered::new();
+        let mut in_flight_bytes = 0;
         let mut imported = Imported::default();
         let mut has_more = true;
         let outcome = async {
             loop {
-                if has_more && in_flight.len() < self.window.get() {
+                if has_more && in_flight.len() < window && in_flight_bytes < WINDOW_BYTES_MAX {
                     let Some(line) = source.next(self.statistics.lines).await? else {
                         has_more = false;
                         continue;
@@ -333,10 +338,14 @@ impl Import<'_> {
                     if stored.next_up_to(line.0).await?.as_ref() == Some(&line) {
                         imported.present += 1;
                     } else {
+                        let bytes = line.1.len();
                         let put = Write::Put { key: area.key(line.0), value: line.1, lease: None };
-                        in_flight.push(claim.write(vec![put], Place::Line(line.0)));
+                        let write = claim.write(vec![put], Place::Line(line.0));
+                        in_flight.push_back(write.map_ok(move |_| bytes));
+                        in_flight_bytes += bytes;
                     }
-                } else if in_flight.next().await.transpose()?.is_some() {
+                } else if let Some(bytes) = in_flight.next().await.transpose()? {
+                    in_flight_bytes -= bytes;
                     imported.written += 1;
                 } else {
                     return Ok(imported);
