@@ -14,6 +14,7 @@ mod images;
 mod incoming;
 mod keys;
 mod mistakes;
+mod ordered;
 mod plain_files;
 mod reads;
 mod released;
