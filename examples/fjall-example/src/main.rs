@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use bytes::Bytes;
+use raft_rsm::Session;
 use raft_rsm::rows::RowStore;
-use raft_rsm::{Session};
 use raft_service::stdio::say;
 use raft_service::{ClientArgs, Failure, Node, Service};
 
