@@ -4,6 +4,7 @@
 use test_support::{Ran, client_command, released, wait_until};
 
 use crate::load::Load;
+use crate::ordered_caller::OrderedCaller;
 use crate::process::{Cluster, PROGRAM};
 use crate::witness::{WITNESS, wait_for_snapshots, wait_until_safe};
 
@@ -13,12 +14,16 @@ const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 /// Keeps a cluster at the version of the store in the previous release.
 const HOLD: [&str; 2] = ["--version-max", "2"];
 
+/// The writes that the ordered caller keeps under way.
+const WINDOW: u8 = 16;
+
 /// A cluster that was created by the program of the previous release, and its clients.
 struct Upgrade {
     old: String,
     cluster: Cluster,
     /// Clients of the current library, which also write while a node is replaced.
     load: Load,
+    ordered: OrderedCaller,
     keys: usize,
 }
 
@@ -32,7 +37,8 @@ impl Upgrade {
             cluster.status().iter().all(|it| it["version"] == 2)
         });
         let load = Load::start(&cluster.members, clients);
-        let mut upgrade = Upgrade { old, cluster, load, keys: 0 };
+        let ordered = OrderedCaller::start(&cluster.members, WINDOW.into());
+        let mut upgrade = Upgrade { old, cluster, load, ordered, keys: 0 };
         upgrade.use_both_clients();
         upgrade
     }
@@ -42,8 +48,10 @@ impl Upgrade {
         Ran::of(client_command(program, args).args(["--cluster", &self.cluster.members])).ok()
     }
 
-    /// Stores a key with the client of each program, and reads it with the other client.
+    /// Stores a key with the client of each program, and reads it with the other client. The ordered caller must
+    /// get further too.
     fn use_both_clients(&mut self) {
+        self.ordered.goes_on(2 * u64::from(WINDOW));
         for (writer, reader) in [(&*self.old, PROGRAM), (PROGRAM, &*self.old)] {
             self.keys += 1;
             let key = format!("key{:04}", self.keys);
@@ -83,6 +91,7 @@ impl Upgrade {
             assert_eq!(self.run(program, &["scan", "key"]).text().lines().count(), self.keys);
         }
         assert!(self.load.end() > 0);
+        self.ordered.end();
         for id in 1..=3 {
             let log = self.cluster.node(id).logged();
             assert!(self.cluster.node(id).runs() && !log.contains("diverged"), "{log}");
@@ -125,6 +134,18 @@ fn upgrade_from_library_version_0_keeps_the_way_back() {
     upgrade.replace(&[2, 3], PROGRAM, &HOLD);
     upgrade.replace(&[1, 2, 3], &old, &HOLD);
     upgrade.wait_for_library(3);
+    upgrade.end();
+}
+
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_lets_the_new_program_import_into_old_nodes() {
+    let upgrade = Upgrade::start(&[], 1);
+    let text = "line\n".repeat(3_000);
+    let path = upgrade.cluster.path("text");
+    std::fs::write(&path, &text).unwrap();
+    upgrade.run(PROGRAM, &["import", &path]);
+    assert!(upgrade.run(&upgrade.old, &["export"]).text() == text, "the export differs");
     upgrade.end();
 }
 

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use test_support::{TIME_LIMIT, short_or_long, wait_until};
 
 #[global_allocator]
-static ALLOCATED: PeakAlloc = PeakAlloc;
+pub(crate) static ALLOCATED: PeakAlloc = PeakAlloc;
 
 const ONE: NodeId = NodeId(1);
 
