@@ -39,7 +39,7 @@ use crate::Context;
 /// |---|---|
 /// | `InvalidData` | rebuilds the database |
 /// | `WouldBlock`, `ResourceBusy`, `PermissionDenied`, `ReadOnlyFilesystem`, `StorageFull`, `QuotaExceeded`, `OutOfMemory`, `Unsupported`, too many open files; also as a source of the error | uses the database |
-/// | any other kind, a panic without a kind, an error of `restore` | calls [`Database::verify`] and writes a view, and rebuilds the database if that fails |
+/// | any other kind, a panic without a kind, an error of `restore` | calls [`Database::verify`], writes a view and saves, and rebuilds the database if that fails |
 ///
 /// The state comes from the node's log or, with [`crate::ServeOptions`], from another node. The old files stay in the
 /// folder under hidden names until the new database has caught up, if the disk has room. Without a source, the node

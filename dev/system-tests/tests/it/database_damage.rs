@@ -231,6 +231,16 @@ fn panic_that_ends_only_its_query_makes_the_next_start_check() {
     is_rebuilt(&site, 3);
 }
 
+#[test]
+fn damage_that_only_a_write_meets_is_rebuilt() {
+    let (mut site, _) = found(Kind::Files, 3, true);
+    site.stop(3);
+    site.propose_at(1, &1);
+    fs::write(state_file(&site, 3, FLAW), "commit").unwrap();
+    site.start(3);
+    is_rebuilt_after_its_stop(&mut site, 3);
+}
+
 fn idle_replica_finds_its_damage(kind: Kind) {
     let (mut site, _) = found(kind, 3, true);
     fs::write(state_file(&site, 3, FLAW), "scrub proof").unwrap();

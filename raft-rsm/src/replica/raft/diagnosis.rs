@@ -37,9 +37,16 @@ pub(super) fn open_checked(
     let Ok(Some(bookmark)) = Bookmark::decode(&saved, machine.version()) else { return Ok(saved) };
     let path = folder.path.display();
     tracing::warn!(%path, bytes = folder.len_bytes(), %cause, "reading the whole database to check it");
-    let Err(error) = read_whole(machine, bookmark.header.version) else {
-        tracing::info!(%path, "the database has passed the check");
-        return folder.remove_records().map(|()| saved).map_err(Unusable::from);
+    // No read meets the engine's list of free pages, but a save does. Its errors may only mean a full disk.
+    let checked = read_whole(machine, bookmark.header.version)
+        .and_then(|()| as_error("`Database::save`", || Ok(machine.save_with_bookmark(&saved))));
+    let error = match checked {
+        Ok(save) => {
+            tracing::info!(%path, "the database has passed the check");
+            folder.remove_records()?;
+            return save.map(|()| saved).or_else(|_| open(machine));
+        }
+        Err(error) => error,
     };
     let problem = format!("it cannot be read: {}", with_causes(&error));
     let is_damaged = match Evidence::of(&error) {
