@@ -103,7 +103,7 @@ impl Snapshots {
     pub(super) fn new(stored: &Stored, program_version: u32, state: &State) -> Snapshots {
         let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
         let database = (stored.location != StateLocation::Snapshots)
-            .then(|| Box::new(Database::new(&state.options, program_version, is_new)));
+            .then(|| Box::new(Database::new(&state.options, program_version, is_new, state.now)));
         // A machine with a database usually stores a stub instead of a whole snapshot. A stub costs little,
         // so there is no reason to let the log grow longer between two stubs. The ratio is therefore 1.
         let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };

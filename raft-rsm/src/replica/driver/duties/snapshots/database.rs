@@ -23,6 +23,9 @@ use crate::versions;
 /// How long a whole snapshot stays after it was written or sent. This leaves time for a follower to get the
 /// entries after the snapshot, or for a backup to begin.
 const KEPT: Duration = Duration::from_secs(60);
+/// How long a whole snapshot stays after a start. The first use of the database may show damage, and a sole voter
+/// then has no other source for the rebuild.
+const KEPT_AT_START: Duration = Duration::from_secs(3);
 /// The shortest time between two attempts to replace a whole snapshot by a stub.
 const REPLACE_AGAIN: Duration = Duration::from_secs(1);
 /// A stub replaces a whole snapshot at once if the free space is less than a 16th of the snapshot's size.
@@ -69,7 +72,7 @@ pub(super) struct Database {
 impl Database {
     /// `version` is the version of the program's state machine. `is_new` tells whether the node has
     /// started without any entry.
-    pub(super) fn new(options: &Options, version: u32, is_new: bool) -> Database {
+    pub(super) fn new(options: &Options, version: u32, is_new: bool, now: Duration) -> Database {
         // A new cluster has the machine version `UNKNOWN` until all members have offered one. For a new node,
         // `UNKNOWN` is left out of `rollback_versions`, because there is no older program to return to.
         // Otherwise one member that never starts would force this node to write whole snapshots for ever.
@@ -79,7 +82,7 @@ impl Database {
             unsaved_bytes_max: options.snapshot_log_bytes,
             unsaved_bytes: 0,
             rollback_versions: oldest..version,
-            kept_until: Duration::ZERO,
+            kept_until: now.saturating_add(KEPT_AT_START),
             promised_until: Duration::ZERO,
             paused_until: Duration::ZERO,
         }
@@ -176,7 +179,12 @@ mod tests {
     };
 
     fn database(version_max: u32, is_new: bool) -> Database {
-        Database::new(&Options { version_max, ..Options::new(NodeId(1)) }, 2, is_new)
+        Database::new(
+            &Options { version_max, ..Options::new(NodeId(1)) },
+            2,
+            is_new,
+            Duration::ZERO,
+        )
     }
 
     /// Returns the active versions for which a long log leads to a whole snapshot.
@@ -210,6 +218,13 @@ mod tests {
         assert!(!database.wants_stub(&streams));
         assert!(database.wants_stub(&Situation { log_bytes: 1 << 31, ..streams }));
         assert!(database.wants_stub(&Situation { free_bytes: 1 << 20, ..streams }));
+    }
+
+    #[test]
+    fn whole_snapshot_outlasts_the_start() {
+        let idle = Situation { has_grown: false, ..GROWN };
+        assert!(!database(u32::MAX, false).wants_stub(&idle));
+        assert!(database(u32::MAX, false).wants_stub(&Situation { now: KEPT_AT_START, ..idle }));
     }
 
     #[test]
