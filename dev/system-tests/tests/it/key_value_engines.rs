@@ -1,4 +1,4 @@
-//! Tests of a state in a key/value engine, with right and wrong glue.
+//! Tests of a user's own `Database` on a key/value engine, with right and wrong glue.
 
 mod check;
 mod engine;

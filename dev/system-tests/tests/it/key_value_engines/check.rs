@@ -23,7 +23,7 @@ macro_rules! cases {
 }
 
 cases! {
-    accepts_the_glue_of_the_manual: Plain;
+    accepts_the_plain_glue: Plain;
     accepts_a_commit_that_does_nothing: EmptyCommit;
     accepts_a_reader_of_the_last_commit: ReaderOfLastCommit;
     accepts_an_interrupted_restore_as_damage: InterruptionIsDamage;

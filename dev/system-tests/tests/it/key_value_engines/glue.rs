@@ -9,7 +9,7 @@ use raft_rsm::{Context, Database, Reader, SnapshotView, StateMachine};
 
 use super::engine::{Batch, Engine, Rows, change};
 
-/// How the glue differs from the one that the manual describes.
+/// How the glue differs from the plain one, which users have copied from the manual of an earlier release.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub(super) enum Variant {
     #[default]

@@ -1,4 +1,4 @@
-//! Real nodes need no more than the manual demands. A node does not save when it stops, so each stop is like a
+//! Real nodes need no more than `Database` demands. A node does not save when it stops, so each stop is like a
 //! crash for a database whose commit does nothing.
 
 use std::fs;
