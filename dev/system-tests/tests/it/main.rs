@@ -7,6 +7,7 @@ mod client_service;
 mod cluster_files;
 #[path = "../../../../raft-rsm/tests/it/clusters/mod.rs"]
 mod clusters;
+mod database_damage;
 mod database_released;
 mod database_restarts;
 mod database_saves;
