@@ -81,7 +81,7 @@ use crate::executor::{Executor, ProcessId, Sleep, WORLD};
 use crate::model::machine::AnyMachine;
 use crate::names::{START_TASK, TaskKind, WorkKind};
 use crate::network::Network;
-use crate::observed::{Ledger, ObservedMachine, Told};
+use crate::observed::{Ledger, ObservedMachine, RowLayout, Told};
 use crate::random::Random;
 use crate::runtime::{Clock, ProcessRuntime, WorkTime};
 
@@ -151,6 +151,7 @@ struct Shared {
     in_force: AtomicU32,
     bits_rot: AtomicBool,
     databases: OnceLock<Databases>,
+    rows: OnceLock<RowLayout>,
     has_own_storages: AtomicBool,
     /// The virtual time, in seconds, by which the nodes have released the snapshots that operators requested.
     /// [`AnyCluster::requested_snapshots_end`] waits until then.
@@ -255,6 +256,7 @@ impl AnyCluster {
             in_force,
             bits_rot,
             databases: OnceLock::new(),
+            rows: OnceLock::new(),
             has_own_storages: AtomicBool::new(false),
             snapshot_kept_until_seconds: AtomicU64::new(0),
             foundings: Mutex::default(),
@@ -541,8 +543,9 @@ impl AnyCluster {
         // When a replica stops, its status first says that it is not running. The reason is only
         // available some steps later.
         if !is_running && let Some(reason) = replica.stopped().now_or_never() {
-            let was_asked =
-                reason == StopReason::Shutdown || self.is_expected_version_stop(id, &reason);
+            let was_asked = reason == StopReason::Shutdown
+                || self.is_expected_version_stop(id, &reason)
+                || self.is_stop_for_damage(id, &reason);
             self.emit(Event::Stopped { node: id, reason, was_asked });
             self.end(id, Crash::Killed);
         }

@@ -397,6 +397,8 @@ pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
         (*message).to_owned()
     } else if let Some(message) = panic.downcast_ref::<String>() {
         message.clone()
+    } else if let Some(error) = panic.downcast_ref::<std::io::Error>() {
+        error.to_string()
     } else {
         "it panicked".to_owned()
     }

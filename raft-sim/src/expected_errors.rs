@@ -27,6 +27,13 @@ pub(crate) fn is_database_full(message: &str) -> bool {
     message.contains(&format!("{DATABASE_FAILED}: {}", ErrorKind::StorageFull))
 }
 
+/// Returns whether `message` reports that a running node has found damage in its rows.
+pub(crate) fn is_damage_of_rows(message: &str) -> bool {
+    ["a row does not match its checksum", "a row is lost", "their sum differs"]
+        .iter()
+        .any(|text| message.contains(text))
+}
+
 /// Returns whether `message` reports that a node needs a later version of the state machine than `offered`.
 pub(crate) fn is_version_too_old(message: &str, offered: u32) -> bool {
     message.contains(&format!("this node offers only version {offered}"))

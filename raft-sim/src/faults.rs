@@ -43,7 +43,8 @@ pub struct Faults {
     pub clock_drift_ppm: u32,
     /// A bit flips on the disk of a stopped node. So this fault occurs only together with a fault that stops
     /// nodes. Only one node is damaged at a time, and that node repairs its data. If the node refuses to
-    /// start instead, the simulator restores the bit.
+    /// start instead, the simulator restores the bit. With the built-in machine, this fault also damages the engine
+    /// under its rows.
     pub bit_rot: bool,
     /// A node restarts from an old copy of its disk, one node at a time. The node runs with
     /// `verify_start` in the cases in which the manual requires it.

@@ -59,7 +59,7 @@ use crate::Random;
 use crate::disk::{Disk, Image};
 use crate::event::{Crash, Event, Listener};
 use crate::executor::{Executor, ProcessId, Step, WORLD};
-use crate::expected_errors::is_planned_panic;
+use crate::expected_errors::{is_damage_of_rows, is_planned_panic};
 use crate::names::{START_TASK, TaskKind, WorkKind};
 use crate::network::Network;
 use crate::runtime::{Clock, ProcessRuntime, WorkTime};
@@ -223,7 +223,8 @@ impl World {
                     continue;
                 }
                 Step::Ran { process, .. } => self.after_step(process),
-                Step::Panicked { message, .. } if is_planned_panic(&message) => {}
+                Step::Panicked { message, .. }
+                    if is_planned_panic(&message) || is_damage_of_rows(&message) => {}
                 Step::Panicked { message, .. } => return Err(message),
                 Step::Time | Step::Idle | Step::Livelock => return Err("the run hangs".to_owned()),
             }

@@ -4,6 +4,7 @@
 //! - `answers.rs`: the texts of the errors that the operator receives.
 //! - `departures.rs`: the leader departs as planned, after the other faults.
 //! - `directories.rs`: deletes or replaces the data directory of a running node.
+//! - `engines.rs`: damages the engine under the rows of a node.
 //! - `foreign.rs`, `clones.rs`: processes that do not belong to the cluster.
 //! - `founding.rs`: chooses how the nodes create their cluster, and disturbs their first starts.
 //! - `impaired.rs`: planned work beside a voter that restores, hangs or is full.
@@ -19,6 +20,7 @@ mod answers;
 mod clones;
 mod departures;
 mod directories;
+mod engines;
 mod foreign;
 mod founding;
 mod impaired;

@@ -9,23 +9,28 @@
 //! - `database.rs`: keeps the saved state of a state machine on the simulated disk.
 //! - `folder.rs`: the same for a state machine that makes database commits, in the folder that its node
 //!   provides.
+//! - `rows.rs`, `engine.rs`: the same in a `RowStore`, whose engine can be damaged.
 
 mod database;
 mod effort;
+mod engine;
 mod folder;
 mod ledger;
 mod machine;
 mod refusals;
 mod replay;
+mod rows;
 mod storage;
 
 pub(crate) use self::database::{DATABASE_FAILED, Database, LateFile};
 pub(crate) use self::effort::{AFTER_LONG_WORK, with_stated_cost};
+pub(crate) use self::engine::Damage;
 pub(crate) use self::folder::{FOLDER_FILE, Features, Folder, last_in_file};
 pub(crate) use self::ledger::Ledger;
 pub use self::ledger::Told;
 pub use self::machine::ObservedMachine;
 pub(crate) use self::refusals::{REFUSED_SNAPSHOTS, real_refusal};
+pub(crate) use self::rows::{RowLayout, bookmark_if_whole};
 pub(crate) use self::storage::ObservedStorage;
 
 use std::sync::{Arc, Mutex, PoisonError};

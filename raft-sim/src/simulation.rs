@@ -45,6 +45,7 @@ use crate::executor::Executor;
 use crate::faults::Faults;
 use crate::nemesis::{Departure, ImpairedWork, Nemesis};
 use crate::network::Network;
+use crate::observed::RowLayout;
 use crate::plan::{Bounds, Plan, PlanError, has_read_bursts, has_slow_machines};
 use crate::random::Random;
 use crate::recorder::{Recorder, TraceTo, Violation};
@@ -316,6 +317,12 @@ impl Settings {
             listener: Arc::clone(&run.recorder) as _,
         });
         if self.bounds.draws_settings {
+            if let Some(layout) =
+                RowLayout::draw(plan.seed).filter(|_| run.cluster.program().is_built_in())
+            {
+                run.cluster.count("runs with rows");
+                run.cluster.use_rows(layout);
+            }
             run.cluster.draw_databases();
             run.cluster.draw_own_storages();
             run.cluster.draw_priorities();
@@ -339,6 +346,7 @@ impl Settings {
         }
         if self.bounds.faults.bit_rot {
             run.cluster.begin_rot();
+            nemesis.damage_engines(Random::new(plan.seed).fork("damaged engines"), plan.duration);
         }
         let random = Random::new(plan.seed).fork("automatic start");
         nemesis.draw_founding(random, &self.bounds, plan.duration);

@@ -13,7 +13,7 @@ use raft_rsm::raft_core::{LogIndex, NodeId, Term};
 
 use super::{Checker, View};
 use crate::event::{Digest, Event};
-use crate::expected_errors::{is_database_failure, is_refused_program};
+use crate::expected_errors::{is_damage_of_rows, is_database_failure, is_refused_program};
 
 /// An [`Event::Fault`] of this kind means that a status has `outvoted` or `replay_differs_at`.
 pub(crate) const SUSPECTED_CHANGE: &str = "suspected change";
@@ -103,7 +103,10 @@ impl Checker for StateMachineSafety {
                 self.positions.remove(node);
                 Ok(())
             }
-            Event::Stopped { node, reason: reason @ StopReason::Diverged { .. }, .. } => {
+            Event::Stopped { node, reason, was_asked: false }
+                if matches!(reason, StopReason::Diverged { .. })
+                    || is_damage_of_rows(&reason.to_string()) =>
+            {
                 Err(format!("node {node} has stopped: {reason}"))
             }
             Event::Fault { kind: SUSPECTED_CHANGE, what } => Err(what.clone()),
@@ -111,12 +114,11 @@ impl Checker for StateMachineSafety {
                 Err(format!("node {node} refuses an unchanged program: {reason}"))
             }
             // An injected fault of the disk has made the state machine's database fail, so this stop is
-            // expected.
-            Event::Stopped { reason: StopReason::Machine { problem }, .. }
-                if is_database_failure(problem) =>
-            {
-                Ok(())
-            }
+            // expected. Rows also write to that disk during a restore.
+            Event::Stopped {
+                reason: StopReason::Machine { problem } | StopReason::Unreadable { problem },
+                ..
+            } if is_database_failure(problem) => Ok(()),
             // The state machine has failed, or the node cannot read its log. This stop is a violation,
             // because none of the faults that the simulator injects justifies it.
             Event::Stopped {

@@ -93,10 +93,12 @@ impl AnyCluster {
     /// whether the node is running. Returns `None` if the node has not finished its start.
     pub(super) fn look(&self, id: NodeId, process: ProcessId) -> Option<(Arc<AnyReplica>, bool)> {
         let mut nodes = self.nodes();
-        let life = nodes.get_mut(&id)?.life.as_mut().filter(|life| life.process == process)?;
+        let life = nodes.get(&id)?.life.as_ref().filter(|life| life.process == process)?;
         let replica = Arc::clone(&life.ready.as_ref()?.replica);
         let mut status = replica.status();
-        status.outvoted.retain(|id| !self.founded_again().contains(id));
+        let has_lost_row = |id: &NodeId| nodes.get(id).is_some_and(|it| it.rot.has_lost_row);
+        status.outvoted.retain(|id| !self.founded_again().contains(id) && !has_lost_row(id));
+        let life = nodes.get_mut(&id)?.life.as_mut()?;
         let now = Seen::of(&status);
         let before = std::mem::replace(&mut life.seen, now);
         let was_asked = life.is_to_hand_over;

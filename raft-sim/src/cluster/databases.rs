@@ -18,7 +18,7 @@ use crate::disk::Disk;
 use crate::event::Event;
 use crate::model::machine::create;
 use crate::observed::{
-    Database, FOLDER_FILE, Features, Folder, LateFile, ObservedMachine, Observer,
+    Database, FOLDER_FILE, Features, Folder, LateFile, ObservedMachine, Observer, RowLayout,
 };
 use crate::workload::Factory;
 
@@ -62,13 +62,22 @@ impl AnyCluster {
             .then(|| Databases { only_newest: random.chance(0.5), commit: random.index(3) > 0 });
         // A database file that is already on a disk comes from a restored backup, and may hold the only copy
         // of the backup's state. The run must then use databases, whatever was drawn.
-        if self.ids().into_iter().any(|id| self.disk(id).read_file(FOLDER_FILE.as_ref()).is_some())
-        {
+        let has_file = |id| self.disk(id).read_file(FOLDER_FILE.as_ref()).is_some();
+        if self.rows().is_some() || self.ids().into_iter().any(has_file) {
             drawn = Some(Databases { only_newest: false, commit: true });
         }
         if let Some(databases) = drawn {
             self.shared.databases.get_or_init(|| databases);
         }
+    }
+
+    /// Puts the states of the nodes into rows. Call it before [`AnyCluster::draw_databases`].
+    pub(crate) fn use_rows(&self, layout: RowLayout) {
+        self.shared.rows.get_or_init(|| layout);
+    }
+
+    pub(crate) fn rows(&self) -> Option<RowLayout> {
+        self.shared.rows.get().copied()
     }
 
     /// Returns whether a panic in a query stops a node in this run. The result holds only for state machines
@@ -105,7 +114,8 @@ impl AnyCluster {
         let observer =
             Observer::new(node, shared.executor.clone(), listener, Arc::new(|| ()), ledger);
         let folder = Folder::new(disk.clone(), Arc::clone(factory), None, Features::default());
-        ObservedMachine::new(Arc::new(Mutex::new(factory())), observer).with_folder(folder)
+        ObservedMachine::new(Arc::new(Mutex::new(factory())), observer)
+            .with_folder(folder, self.rows())
     }
 
     /// Decides at random whether the node runs an old program, which has no database. This is possible only
@@ -169,7 +179,7 @@ impl AnyCluster {
             }
             let features = Features::draw(0.8, &mut self.random_of(id, "reader"));
             let folder = Folder::new(disk.clone(), Arc::clone(factory), Some(database), features);
-            return Ok((machine.with_folder(folder), inner, Some(file)));
+            return Ok((machine.with_folder(folder, self.rows()), inner, Some(file)));
         }
         let what = match file.may_return {
             Some(_) => format!("node {id} returns from a program with a database"),

@@ -7,13 +7,15 @@
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use raft_rsm::raft_core::NodeId;
+use raft_rsm::{NodeId, StopReason};
 
 use super::own_storage::{OWNER, storage_folder};
 use super::start::DATA;
 use super::{AnyCluster, Node};
 use crate::disk::{Disk, Flip};
 use crate::event::{Crash, Event};
+use crate::expected_errors::is_damage_of_rows;
+use crate::observed::Damage;
 
 /// The probability that a bit flips before a restart.
 const CHANCE: f64 = 0.25;
@@ -32,6 +34,10 @@ pub(super) struct Rot {
     has_lost_directory: bool,
     /// Whether a fault has ever destroyed entries that the node had stored.
     pub(super) has_lost_entries: bool,
+    /// Is set from the damage of the node's engine until the node is whole again.
+    has_damaged_rows: bool,
+    /// Whether the node may ever have overwritten a lost row. Its digest then differs, so the others outvote it.
+    pub(super) has_lost_row: bool,
 }
 
 impl Rot {
@@ -55,7 +61,7 @@ pub(super) fn is_under_repair(disk: &Disk) -> bool {
 
 impl Node {
     fn is_damaged(&self) -> bool {
-        self.rot.flip.is_some() || is_under_repair(&self.disk)
+        self.rot.flip.is_some() || self.rot.has_damaged_rows || is_under_repair(&self.disk)
     }
 }
 
@@ -81,7 +87,30 @@ impl AnyCluster {
         }
     }
 
-    /// Whether a disk has a flipped bit, or is under repair.
+    pub(crate) fn set_damage_of_rows(&self, id: NodeId, damage: Option<Damage>) {
+        if let Some(Node { rot, .. }) = self.nodes().get_mut(&id) {
+            rot.has_damaged_rows = damage.is_some();
+            rot.has_lost_row |= matches!(damage, Some(Damage::LostOverwrittenRow));
+        }
+    }
+
+    pub(crate) fn has_damaged_rows(&self, id: NodeId) -> bool {
+        self.nodes().get(&id).is_some_and(|node| node.rot.has_damaged_rows)
+    }
+
+    pub(super) fn is_stop_for_damage(&self, id: NodeId, reason: &StopReason) -> bool {
+        let has_lost_row = self.nodes().get(&id).is_some_and(|node| node.rot.has_lost_row);
+        let kind = match reason {
+            _ if !self.has_damaged_rows(id) => return false,
+            StopReason::Diverged { .. } if has_lost_row => "stops for the sum of rows",
+            _ if is_damage_of_rows(&reason.to_string()) => "stops for damaged rows",
+            _ => return false,
+        };
+        self.count(kind);
+        true
+    }
+
+    /// Whether a disk has a flipped bit or damaged rows, or is under repair.
     pub(crate) fn has_damaged_disk(&self) -> bool {
         self.nodes().values().any(Node::is_damaged)
     }

@@ -1,7 +1,7 @@
 //! The file in which a state machine keeps its database.
 //!
-//! The file is in the data directory, so it is copied and lost with that directory. The simulator does not
-//! test the engine of a database: each change of the file is atomic. But a change can fail, a crash can
+//! The file is in the data directory, so it is copied and lost with that directory. Each change of the
+//! file is atomic. But a change can fail, a crash can
 //! interrupt it, and a power loss can undo a database commit.
 
 use std::io;
@@ -42,9 +42,23 @@ impl Disk {
         let file = DatabaseFile { disk: self.clone(), life: state.life, inode };
         Ok((file, content.unwrap_or_default()))
     }
+
+    /// Durably replaces the content of a database's file, as damage does.
+    pub(crate) fn overwrite_database(&self, path: &Path, content: Vec<u8>) {
+        let state = &mut *self.lock();
+        if let Some(file) = state.file(path).ok().and_then(|inode| state.inodes.get_mut(&inode)) {
+            *file = Inode::new(content);
+        }
+    }
 }
 
 impl DatabaseFile {
+    pub(crate) fn read_if_longer(&self, bytes: usize) -> Option<Vec<u8>> {
+        let state = self.disk.lock();
+        let content = state.inodes.get(&self.inode)?.bytes();
+        (content.len() > bytes).then(|| content.to_vec())
+    }
+
     /// Replaces the content durably, as if the file were on another disk: the free space of the node's disk
     /// does not change. After an error, the file has the old content or the new one.
     pub(crate) fn save_elsewhere(&self, content: Vec<u8>) -> io::Result<()> {

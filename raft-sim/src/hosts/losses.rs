@@ -9,7 +9,7 @@
 //! founder that has not started yet, or that was lost before the others started. So a new group can still lose
 //! its majority: see [`World::lost_founders`].
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -21,6 +21,7 @@ use raft_rsm::raft_core::Member;
 use super::{World, lock};
 use crate::Random;
 use crate::event::Crash;
+use crate::observed::{Damage, bookmark_if_whole};
 
 type Loss = (&'static str, for<'a> fn(&'a World, NodeId, &'a mut Random) -> BoxFuture<'a, ()>);
 
@@ -31,6 +32,13 @@ pub(super) const LOSSES: [Loss; 5] = [
     ("lost sector", |world, id, random| world.lose_sector(id, random).boxed()),
     ("old copy", |world, id, _| async move { world.roll_back(id, true) }.boxed()),
 ];
+
+/// Only the machines of `raft-sim hosts` have rows.
+const DAMAGED_ENGINE: Loss =
+    ("damaged engine", |world, id, random| world.damage_engine(id, random).boxed());
+
+/// The time within which a replica must find damage in its rows, even if it sleeps.
+const SCANS_WITHIN: Duration = Duration::from_secs(20);
 
 /// The longest time that a starting host needs to open its log, unless its disk is slow or full.
 const OPENS_WITHIN: Duration = Duration::from_millis(20);
@@ -49,11 +57,18 @@ fn has_data(path: &Path) -> bool {
     ["/shared/log", "/shared/lists", "/groups"].iter().any(|folder| path.starts_with(folder))
 }
 
+fn engine_file(group: GroupId) -> PathBuf {
+    format!("/groups/{group}/state/database").into()
+}
+
 impl World {
     /// Draws a loss for the unreliable host, if the run has one.
     pub(super) async fn lose_data(&self, random: &mut Random) {
         let Some(id) = self.next_victim(random) else { return };
-        let (kind, lose) = LOSSES[*random.choose(&[0, 1, 2, 2, 3, 3, 4, 4])];
+        let (kind, lose) = match !self.groups_with_rows(id).is_empty() && random.chance(0.5) {
+            true => DAMAGED_ENGINE,
+            false => LOSSES[*random.choose(&[0, 1, 2, 2, 3, 3, 4, 4])],
+        };
         let copies = random.chance(0.3);
         if (kind != "old copy" || lock(&self.copy).is_some()) && self.happens(kind, id) {
             lock(&self.victims).insert(id);
@@ -199,6 +214,46 @@ impl World {
             self.trace(format_args!("lost {bytes} bytes at {offset} of {}", path.display()));
         }
         self.start_damaged(id, true).await;
+    }
+
+    /// Returns the groups that have rows on this host, and can spare them.
+    fn groups_with_rows(&self, id: NodeId) -> Vec<GroupId> {
+        let host = self.host(id).filter(|_| self.setup.has_rows);
+        let has_file = |group: &GroupId| self.disks[&id].read_file(&engine_file(*group)).is_some();
+        let has_three_voters = |group: &GroupId| {
+            self.leader(*group).is_some_and(|it| it.configuration.voters().len() > 2)
+        };
+        let groups = host.iter().flat_map(|it| it.groups()).map(|it| it.id);
+        groups.filter(has_file).filter(has_three_voters).collect()
+    }
+
+    /// Damages the rows of one replica. The operator restarts the host once that replica has stopped.
+    async fn damage_engine(&self, id: NodeId, random: &mut Random) {
+        self.await_disks().await;
+        let disk = &self.disks[&id];
+        let groups = self.groups_with_rows(id);
+        let Some(&group) = groups.get(random.index(groups.len())) else { return };
+        let is_open = random.chance(0.6);
+        if !is_open {
+            self.crash(id, Crash::Killed);
+        }
+        let damage = Damage::inflict(disk, &engine_file(group), is_open, random);
+        if let Some(damage) = damage {
+            self.count(damage.name());
+            lock(&self.watch.damaged).insert((group, id), true);
+        }
+        let has_ended = || {
+            let is_damaged = disk
+                .read_file(&engine_file(group))
+                .is_some_and(|it| bookmark_if_whole(&it).is_none());
+            match is_damaged && self.watch.statuses(group).contains_key(&id) {
+                true => Err(format!("group {group} runs on host {id} after {damage:?}")),
+                false => Ok(()),
+            }
+        };
+        self.until(SCANS_WITHIN, has_ended).await;
+        self.restart(id, Crash::Killed);
+        lock(&self.watch.damaged).entry((group, id)).and_modify(|may_stop| *may_stop = false);
     }
 
     /// Prepares a host for damage: restarts it, and kills it once it has opened its log.

@@ -13,6 +13,7 @@ use raft_rsm::{NodeId, Options};
 use super::faults::FAULTS;
 use super::losses::LOSSES;
 use super::{Counts, lock};
+use crate::observed::RowLayout;
 use crate::{Random, Timeline};
 
 /// The default number of seeds in a test. It must be large enough for each kind of fault to occur.
@@ -43,6 +44,8 @@ pub struct Setup {
     pub(crate) divergence_check_entries: u64,
     /// Whether the machines are slow while the clients work.
     pub(crate) has_slow_machines: bool,
+    /// Whether the machines that get the clients' commands keep their states in rows.
+    pub(crate) has_rows: bool,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
     /// The size of the *crowd*: additional groups that get no commands.
@@ -72,6 +75,7 @@ impl Setup {
             batch_delay_max: Duration::from_millis(2),
             divergence_check_entries: 1024,
             has_slow_machines: false,
+            has_rows: false,
             busy_for: Duration::ZERO,
             crowd: 0,
             heals: true,
@@ -101,6 +105,7 @@ impl Setup {
                 _ => 0,
             },
             divergence_check_entries: *random.choose(&[2, 8, 8, 1024]),
+            has_rows: RowLayout::draw(seed).is_some(),
             ..Setup::plain(hosts)
         };
         // A snapshot by time needs a log that stays below its threshold, and ten seconds of work without a restart.

@@ -23,7 +23,7 @@ use super::chain::{APPLIED, Chain, Checks};
 use super::seeds::WARM_UP;
 use super::{Counts, Setup, World, lock};
 use crate::Random;
-use crate::observed::{Features, Folder, ObservedMachine};
+use crate::observed::{Features, Folder, ObservedMachine, RowLayout};
 use crate::overload::Tally;
 
 type Machine = ObservedMachine<Chain>;
@@ -70,6 +70,8 @@ fn add_machine(
 ) -> HostOptions {
     let probe = world.probe(host);
     let random = world.random("machines");
+    // A restored group needs the format of its backup, so either all chains have rows, or none.
+    let rows = world.setup.has_rows.then_some(RowLayout::SMALL);
     let installation = world.watch.installation(host);
     let options = options.machine(move |_| installation.machine());
     let own_probe = probe.clone();
@@ -92,13 +94,16 @@ fn add_machine(
         };
         let machine = Machine::new(Arc::new(Mutex::new(new())), probe.observer(group));
         let machine = machine.refusing_snapshots_while(&probe.watch.refuses_snapshots);
-        match random.chance(0.3) {
-            true => machine.with_folder(Folder::new(
-                probe.disk.clone(),
-                Arc::new(new),
-                None,
-                Features::draw(0.5, &mut random),
-            )),
+        match random.chance(0.3) || rows.is_some() {
+            true => machine.with_folder(
+                Folder::new(
+                    probe.disk.clone(),
+                    Arc::new(new),
+                    None,
+                    Features::draw(0.5, &mut random),
+                ),
+                rows,
+            ),
             false => machine,
         }
     })

@@ -30,11 +30,11 @@ use crate::edited::Installation;
 use crate::event::{Crash, Digest, Event, Listener, ParcelId};
 use crate::executor::Executor;
 use crate::expected_errors::{
-    is_database_failure, is_database_full, is_planned_panic, is_version_too_old,
+    is_damage_of_rows, is_database_failure, is_database_full, is_planned_panic, is_version_too_old,
 };
 use crate::network::describe;
 use crate::observed::{AFTER_LONG_WORK, ObservedStorage, Observer, real_refusal};
-use crate::recorder::Violation;
+use crate::recorder::{UNNOTICED, Violation};
 
 /// The only group whose machine can change: see `story/rollout.rs`.
 pub(super) const EDITED: GroupId = GroupId(900_000);
@@ -63,6 +63,8 @@ pub(super) struct Watch {
     /// The hosts on which a replica has stopped because its database found the disk full during `restore`.
     /// The manual allows this stop, and the operator restarts these hosts.
     pub(super) stopped_restores: Mutex<BTreeSet<NodeId>>,
+    /// The replicas whose rows have ever been damaged, and whether each may still stop for that reason.
+    pub(super) damaged: Mutex<BTreeMap<(GroupId, NodeId), bool>>,
     /// The program of the group [`EDITED`] on each host.
     installations: Mutex<BTreeMap<NodeId, Installation>>,
     /// The commit index that each replica has found on its disk at its latest start.
@@ -159,6 +161,7 @@ impl Watch {
             replicas: Mutex::default(),
             failing: Mutex::default(),
             stopped_restores: Mutex::default(),
+            damaged: Mutex::default(),
             installations: Mutex::default(),
             stored_commits: Mutex::default(),
             starts: Mutex::default(),
@@ -305,9 +308,11 @@ impl Watch {
     }
 
     fn report_changes(&self, id: GroupId, group: &mut Group, before: Seen, status: &Status) {
+        let was_damaged = |host: &NodeId| lock(&self.damaged).contains_key(&(id, *host));
         before.changes(status, |event| {
             if let Event::Fault { kind: SUSPECTED_CHANGE, what } = &event
                 && id != EDITED
+                && (status.replay_differs_at.is_some() || !status.outvoted.iter().all(was_damaged))
             {
                 self.violate(format!("group {id}: {what}"));
             }
@@ -465,7 +470,13 @@ impl Probe for HostProbe {
         if is_outvoted {
             watch.count("stops of outvoted replicas");
         }
+        let is_damaged = lock(&watch.damaged).get(&(id, node)) == Some(&true)
+            && (is_damage_of_rows(&text) || matches!(reason, StopReason::Diverged { .. }));
+        if is_damaged {
+            watch.count("stops for damaged rows");
+        }
         let is_expected = was_asked
+            || is_damaged
             || is_outvoted
             || lacks_room
             || (is_of_disk && lock(&watch.failing).contains(&node))
@@ -501,6 +512,8 @@ impl Listener for ReplicaListener {
             lock(&watch.starts).iter().for_each(|starts| _ = starts.unbounded_send((*id, node)));
         } else if let Event::Fault { kind: AFTER_LONG_WORK, .. } = event {
             watch.count(AFTER_LONG_WORK);
+        } else if let Event::Fault { kind: UNNOTICED, what } = &event {
+            watch.violate(format!("group {id}: {what}"));
         } else if let Event::StateSaving { .. } = event {
             watch.count("commits of databases");
         } else if matches!(event, Event::Repairing { lost, .. } if lost.index.0 > 0) {

@@ -61,7 +61,9 @@ impl Nemesis {
             Start::Dispensable => self.dispensable(node),
             Start::Verified | Start::Answered => cluster.status(node),
         };
-        let before = self.when(until, status).await?;
+        // The damage in a copy would return without a supervisor.
+        let before =
+            self.when(until, || status().filter(|_| !cluster.has_damaged_rows(node))).await?;
         let copy = cluster.disk(node).copy();
         self.emit(Event::OldCopy { node, is_restored: false });
         cluster.sleep(age).await;

@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_rsm::raft_core::EntryId;
-use raft_rsm::{Reader, StateMachine};
+use raft_rsm::{Database as _, Reader, StateMachine};
 
 use super::database::failed;
+use super::rows::{RowLayout, Store, bookmark_if_whole};
 use super::{Database, Observer};
 use crate::disk::{DatabaseFile, Disk};
 use crate::event::{Digest, Event};
@@ -21,6 +22,8 @@ use crate::workload::Factory;
 
 /// The path of the database on the disk of each node.
 pub(crate) const FOLDER_FILE: &str = "/data/state/database";
+
+pub(super) const FILE: &str = "database";
 
 pub(crate) struct Folder<M> {
     disk: Disk,
@@ -39,6 +42,8 @@ pub(crate) struct Folder<M> {
     has_started: AtomicBool,
     /// `None` unless the node has opened the database.
     file: Option<DatabaseFile>,
+    /// If set, this store holds the state and the bookmark, instead of `file`.
+    pub(super) rows: Option<Store>,
     bookmark: Vec<u8>,
     committed: Arc<Mutex<Committed<M>>>,
 }
@@ -48,6 +53,8 @@ pub(crate) struct Folder<M> {
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Features {
     has_reader: bool,
+    /// Whether the engine under the rows has snapshots.
+    has_snapshots: bool,
     pub(super) uses_read_scopes: bool,
     /// The database asks for a commit after this many commands.
     pub(super) uncommitted_max: Option<u32>,
@@ -59,6 +66,7 @@ impl Features {
             has_reader: random.chance(reader_probability),
             uses_read_scopes: random.chance(0.5),
             uncommitted_max: *random.choose(&[None, None, Some(1), Some(6)]),
+            has_snapshots: random.chance(0.5),
         }
     }
 }
@@ -88,16 +96,27 @@ impl<M: StateMachine> Folder<M> {
             unsaved: None,
             has_started: AtomicBool::new(false),
             file: None,
+            rows: None,
             bookmark: Vec::new(),
             committed,
         }
     }
 
+    pub(super) fn use_rows(&mut self, layout: RowLayout, observer: Observer) {
+        self.rows =
+            Some(Store::new(layout, self.disk.clone(), observer, self.features.has_snapshots));
+    }
+
     /// Replaces `machine` by a new machine that has the state stored in `folder`, and returns the bookmark.
     pub(super) fn open(&mut self, machine: &mut M, folder: Option<&Path>) -> io::Result<Vec<u8>> {
+        if let Some(rows) = &mut self.rows {
+            self.bookmark = rows.open(folder)?;
+            *machine = restored(&self.factory, rows.image().as_deref())?;
+            return Ok(self.bookmark.clone());
+        }
         self.file = None;
         let Some(folder) = folder else { return Ok(Vec::new()) };
-        let (file, content) = self.disk.open_database(&folder.join("database"))?;
+        let (file, content) = self.disk.open_database(&folder.join(FILE))?;
         let (bookmark, image) = decode(&content)?.unzip();
         *machine = restored(&self.factory, image.as_deref())?;
         *lock(&self.committed) = Committed { image, copy: None };
@@ -145,14 +164,12 @@ impl<M: StateMachine> Folder<M> {
         if let Some(marker) = self.marker.take_if(|_| is_save) {
             marker.write(&[], &[])?;
         }
-        let mut image = Vec::new();
-        machine.snapshot().write_to(&mut image)?;
         let bookmark = [if is_save { &[] } else { &self.bookmark[..] }, frame].concat();
-        let body = postcard::to_allocvec(&bookmark.len()).map_err(io::Error::other)?;
-        let body = [&body[..], &bookmark, &image].concat();
-        let content = [&Digest::of(&body).0.to_le_bytes()[..], &body].concat();
-        let file = self.file.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        let written = file.write(content, is_save).map_err(failed);
+        let written = match &mut self.rows {
+            Some(rows) if is_save => rows.inner.save(frame),
+            Some(rows) => rows.inner.commit(frame),
+            None => self.write_file(image_of(machine)?, &bookmark, is_save),
+        };
         observer.ledger.count(match &written {
             Ok(()) => "commits of databases",
             Err(error) if error.kind() == io::ErrorKind::StorageFull => "commits on a full disk",
@@ -162,6 +179,15 @@ impl<M: StateMachine> Folder<M> {
         self.bookmark = bookmark;
         self.uncommitted = 0;
         self.unsaved = None;
+        Ok(())
+    }
+
+    fn write_file(&self, image: Vec<u8>, bookmark: &[u8], is_save: bool) -> io::Result<()> {
+        let body = postcard::to_allocvec(&bookmark.len()).map_err(io::Error::other)?;
+        let body = [&body[..], bookmark, &image].concat();
+        let content = [&Digest::of(&body).0.to_le_bytes()[..], &body].concat();
+        let file = self.file.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+        file.write(content, is_save).map_err(failed)?;
         *lock(&self.committed) = Committed { image: Some(image), copy: None };
         Ok(())
     }
@@ -171,8 +197,14 @@ impl<M: StateMachine> Folder<M> {
         self.has_started.store(true, Ordering::Relaxed);
         let factory = Arc::clone(&self.factory);
         let committed = Arc::clone(&self.committed);
+        let from_rows = self.rows.as_ref().and_then(Store::reader);
         let from_image = move |query, _| {
-            let Committed { image, copy } = &mut *lock(&committed);
+            let read = from_rows.as_ref().map(|read| Committed { image: read(), copy: None });
+            let mut committed = lock(&committed);
+            if let Some(read) = read {
+                *committed = read;
+            }
+            let Committed { image, copy } = &mut *committed;
             let restore = || restored(&factory, image.as_deref());
             let restore = || restore().unwrap_or_else(|error| std::panic::panic_any(error));
             copy.get_or_insert_with(restore).query(query)
@@ -186,6 +218,11 @@ impl<M> std::fmt::Debug for Folder<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Folder").finish_non_exhaustive()
     }
+}
+
+pub(super) fn image_of(machine: &impl StateMachine) -> io::Result<Vec<u8>> {
+    let mut image = Vec::new();
+    machine.snapshot().write_to(&mut image).map(|()| image)
 }
 
 fn restored<M: StateMachine>(factory: &Factory<M>, image: Option<&[u8]>) -> io::Result<M> {
@@ -224,9 +261,9 @@ fn last_of(mut bookmark: &[u8]) -> Option<EntryId> {
 
 /// Returns the last entry of the database whose file has this content.
 pub(crate) fn last_in_file(content: &[u8]) -> Option<EntryId> {
-    last_of(&decode(content).ok()??.0)
+    last_of(&decode(content).map_or_else(|_| bookmark_if_whole(content), |it| Some(it?.0))?)
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

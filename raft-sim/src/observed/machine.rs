@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::panic::panic_any;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +17,9 @@ use raft_rsm::{
 
 use super::database::last_of;
 use super::effort::{AFTER_LONG_WORK, Effort, STALL, is_inline, stated_cost};
+use super::folder::{image_of, lock};
 use super::refusals::unreadable_view;
+use super::rows::{RowLayout, Store};
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
 use crate::hash_table::in_fixed_order;
@@ -96,8 +99,35 @@ impl<M> ObservedMachine<M> {
 }
 
 impl<M: StateMachine> ObservedMachine<M> {
-    pub(crate) fn with_folder(self, folder: Folder<M>) -> ObservedMachine<M> {
+    /// `rows` suits only a machine whose state changes by commands alone.
+    pub(crate) fn with_folder(
+        self,
+        mut folder: Folder<M>,
+        rows: Option<RowLayout>,
+    ) -> ObservedMachine<M> {
+        rows.into_iter().for_each(|layout| folder.use_rows(layout, self.observer.clone()));
         ObservedMachine { folder: Some(folder), ..self }
+    }
+
+    fn rows(&self) -> Option<&Store> {
+        self.folder.as_ref()?.rows.as_ref()
+    }
+
+    fn rows_mut(&mut self) -> Option<&mut Store> {
+        self.folder.as_mut()?.rows.as_mut()
+    }
+
+    /// Returns the inner machine, with the state that the rows have now.
+    fn loaded(&self) -> MutexGuard<'_, M> {
+        if let Some(image) = self.rows().and_then(Store::image) {
+            self.machine().restore(&mut &*image).unwrap_or_else(|error| panic_any(error));
+        }
+        self.machine()
+    }
+
+    fn read_state(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        let Some(rows) = self.rows_mut() else { return self.machine().restore(image) };
+        rows.inner.restore(image).map(|()| drop(self.loaded()))
     }
 
     /// Loads the state from `database`, and saves all later states there.
@@ -127,7 +157,7 @@ impl<M: StateMachine> ObservedMachine<M> {
         match inner.map(|restorer| restorer.read(&mut &*image)) {
             Some(Ok(replace)) => replace(&mut self.machine())?,
             Some(Err(error)) if !may_decline => return Err(error),
-            Some(Err(_)) | None => self.machine().restore(&mut &*image)?,
+            Some(Err(_)) | None => self.read_state(&mut &*image)?,
         }
         let Some(folder) = &mut self.folder else { return self.restored() };
         folder.is_installing = true;
@@ -169,6 +199,13 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
 
     fn save(&mut self, bookmark: &[u8]) -> io::Result<()> {
         self.write_folder(bookmark, true)
+    }
+
+    fn scrub(&mut self) -> io::Result<Option<Duration>> {
+        let Some(rows) = self.rows_mut() else {
+            return self.machine().database().map_or(Ok(None), |own| own.scrub());
+        };
+        rows.inner.scrub().inspect_err(|_| self.observer.ledger.count("failed scans of rows"))
     }
 
     fn marks_failures(&self) -> bool {
@@ -275,7 +312,11 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         }
         let needs_command = ledger.needs_command(context);
         let encoded = needs_command.then(|| postcard::to_allocvec(&command).ok()).flatten();
-        let response = self.rules.apply_to(|| self.machine().apply(context, command));
+        let response = self.rules.apply_to(|| self.loaded().apply(context, command));
+        if let Some(rows) = self.folder.as_mut().and_then(|folder| folder.rows.as_mut()) {
+            let image = image_of(&*lock(&self.machine)).unwrap_or_else(|error| panic_any(error));
+            self.rules.apply_to(|| rows.write(context, &image));
+        }
         if let Some(folder) = &mut self.folder {
             folder.uncommitted = folder.uncommitted.saturating_add(1);
         }
@@ -312,7 +353,10 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn digest(&self, context: &Context) -> Option<u64> {
-        self.rules.apply_to(|| self.machine().digest(context))
+        self.rules.apply_to(|| match self.rows() {
+            Some(rows) => rows.inner.digest(context),
+            None => self.machine().digest(context),
+        })
     }
 
     fn due(&self) -> Option<Duration> {
@@ -335,7 +379,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     fn query(&self, query: M::Query) -> M::Answer {
         self.effort.charge(&self.observer.executor, |costs| costs.query);
         self.observer.answered();
-        self.machine().query(query)
+        self.loaded().query(query)
     }
 
     // The inner machine does not get the node's estimate of the log time, because the model that checks the
@@ -353,11 +397,12 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
             self.observer.ledger.count("unreadable images");
             return unreadable_view();
         }
-        self.rules.apply_to(|| self.machine().snapshot())
+        self.rules
+            .apply_to(|| self.rows().map_or_else(|| self.machine().snapshot(), Store::snapshot))
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        self.machine().restore(image)?;
+        self.read_state(image)?;
         self.restored()
     }
 

@@ -19,6 +19,7 @@ use tracing::dispatcher;
 
 use super::Run;
 use crate::executor::{Step, WORLD};
+use crate::expected_errors::is_damage_of_rows;
 use crate::names::TaskKind;
 
 /// How long a single step can take, in seconds of real time. A usual step takes microseconds.
@@ -108,6 +109,8 @@ impl Run {
                     let seed_at = self.executor.now();
                     panic!("at {seed_at:?} of virtual time: {message}");
                 }
+                // The node stops, and the checkers then ask whether it was damaged.
+                Step::Panicked { message, .. } if is_damage_of_rows(&message) => {}
                 Step::Panicked { name, message, .. } => {
                     self.violate("no panics", format!("{name} panicked: {message}"));
                 }

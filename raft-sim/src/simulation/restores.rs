@@ -33,6 +33,7 @@ use crate::event::{Event, Listener};
 use crate::executor::WORLD;
 use crate::faults::{Beside, Change, Fault, Faults, Planned};
 use crate::nemesis::Nemesis;
+use crate::observed::RowLayout;
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::recorder::TraceTo;
@@ -69,6 +70,8 @@ pub(super) struct Restores {
     /// The sizes of the first cluster's longest command and longest configuration. Set when that cluster's
     /// run has ended.
     longest: Longest,
+    /// The rows of the first cluster, whose format the backups have. Set like `longest`.
+    rows: Option<RowLayout>,
 }
 
 impl Restores {
@@ -95,6 +98,7 @@ impl Restores {
             backups,
             lineages,
             longest: Longest::default(),
+            rows: None,
         };
         restores.start_backups(run, plan);
         Some(restores)
@@ -159,6 +163,7 @@ impl Restores {
     pub(super) fn carry_out(mut self, run: &Run, plan: &Plan, fencing: Option<&Fencing>) {
         self.lineages.push(Lineage::first(run.cluster.log()));
         self.longest = run.recorder.longest();
+        self.rows = run.cluster.rows();
         let mut elapsed = run.executor.now();
         for number in 0..=self.random.index(3) {
             let backups = self.backups.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -221,6 +226,7 @@ impl Restores {
         run.cluster.draw_priorities();
         fencing.iter().for_each(|fencing| fencing.begin(&run.cluster));
         let events = backup.restore(&run.cluster, node, wall_time, &mut self.random)?;
+        self.rows.into_iter().for_each(|layout| run.cluster.use_rows(layout));
         run.cluster.draw_databases();
         run.cluster.draw_own_storages();
         events.into_iter().for_each(|event| run.recorder.event(Duration::ZERO, event));
@@ -228,6 +234,7 @@ impl Restores {
         let nemesis = run.nemesis(&plan);
         if self.faults.bit_rot {
             run.cluster.begin_rot();
+            nemesis.damage_engines(Random::new(plan.seed).fork("damaged engines"), plan.duration);
         }
         if self.faults.membership {
             nemesis.enable_invalid_changes();

@@ -107,6 +107,7 @@ fn groups_survive_faults_and_overlapping_operators() {
         "departures of sleeping leaders",
         "answered commands",
         "commits of databases",
+        "stops for damaged rows",
         "snapshots in files",
         "snapshots in the log",
         "starts under repair",

@@ -5,12 +5,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_sim::faults::Faults;
 use raft_sim::plan::Bounds;
 use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, Summary, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 58] = [
+const KINDS: [&str; 59] = [
+    "damaged engine",
     "full disk at a first start",
     "overload",
     "changed machine",
@@ -163,12 +165,22 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
         "unreadable images",
         "states from restorers",
         "databases from restorers",
+        "runs with rows",
+        "damaged engines at a start",
+        "failed scans of rows",
+        "stops for damaged rows",
+        "engines that are whole again",
         "stops of outvoted nodes",
         "refused replays",
         "returns to the previous machine",
     ] {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(20), "{kind}: {happened:?}");
+    }
+    let of_engines = counts.workload.keys().filter(|kind| kind.starts_with("engines that"));
+    assert_eq!(of_engines.count(), 9, "{:?}", counts.workload);
+    for kind in ["images that damage has ended", "stops for the sum of rows"] {
+        assert!(counts.workload.contains_key(kind), "{kind}");
     }
     let inline = counts.workload["commands applied inline"];
     assert!((counts.applied / 10..counts.applied * 9 / 10).contains(&inline), "inline: {inline}");
@@ -216,6 +228,21 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
 #[test]
 fn swarm_of_seeds_320_to_329_has_no_violation() {
     passes(320..test_support::quick_or_full(322, 330), Duration::from_secs(15));
+}
+
+#[test]
+fn nodes_find_damaged_rows_and_are_rebuilt() {
+    let faults = Faults::parse("bit-rot").unwrap();
+    let bounds = Bounds { nodes: Some(3), operations: Some(20), faults, ..Bounds::default() };
+    let mut missing =
+        vec!["failed scans of rows", "damaged engines at a start", "engines that are whole again"];
+    // These seeds draw rows.
+    let has_seen_all = [0, 1, 4, 6, 12, 13].into_iter().any(|seed| {
+        let report = subject().run(seed, &bounds, None).unwrap();
+        missing.retain(|kind| !report.counts.workload.contains_key(*kind));
+        missing.is_empty()
+    });
+    assert!(has_seen_all, "{missing:?}");
 }
 
 /// Another program fills the disk for a moment, while a leader with a database writes a snapshot for its

@@ -69,6 +69,7 @@ impl Backup {
             // unlinked database, so the file in its directory really is outdated.
             Err(refusal)
                 if refuses_intact_database(&refusal, &files)
+                    && !cluster.has_damaged_rows(node)
                     && !cluster.disk(node).files_are_replaced() =>
             {
                 return Err(lost(format!("node {node}: {refusal}")));
@@ -134,7 +135,9 @@ impl Backup {
             )));
         }
         let snapshot = copy.snapshot.map_or(LogIndex::ZERO, |file| file.last.index);
-        let database = target.read_file(FOLDER_FILE.as_ref()).and_then(|file| last_in_file(&file));
+        let damaged = || lost(format!("the backup of node {node} has a damaged database"));
+        let database = target.read_file(FOLDER_FILE.as_ref());
+        let database = database.map(|file| last_in_file(&file).ok_or_else(damaged)).transpose()?;
         let snapshot = database.map_or(snapshot, |last| last.index.max(snapshot));
         let commit = copy.state.map_or(commit, |state| commit.max(state.hard_state.commit));
         Ok(Backup { files: files_of(target), last, snapshot, commit, damage: None, recoveries: 1 })
