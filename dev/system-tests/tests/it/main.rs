@@ -30,6 +30,7 @@ mod public_test_cluster;
 mod remedies;
 mod requests;
 mod restarts;
+mod rows;
 mod runtime_ahead;
 mod runtime_threads;
 mod runtime_tokio;
