@@ -38,7 +38,7 @@ pub(crate) use self::poller::{Registered, Side};
 use self::task::Task;
 use super::pool::Work;
 use super::suspension::Suspension;
-use super::timer::Timer;
+use super::timer::OwnedTimer;
 use super::{Job, Runtime};
 use crate::sync::{OnDrop, lock};
 
@@ -68,7 +68,7 @@ pub(crate) struct EventLoop(Arc<Shared>);
 struct Shared {
     /// The underlying runtime, which provides the loop's threads and random numbers.
     threads: Arc<dyn Runtime>,
-    timer: Arc<Timer>,
+    timer: OwnedTimer,
     poller: Poller,
     state: Mutex<State>,
     /// Wakes the standby thread.
@@ -128,7 +128,7 @@ impl EventLoop {
     /// # Errors
     /// The process cannot open the three file descriptors that the loop needs.
     pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<EventLoop> {
-        let timer = Timer::new();
+        let timer = OwnedTimer::new();
         let poller = Poller::new()?;
         let state = Mutex::default();
         let changed = Condvar::new();

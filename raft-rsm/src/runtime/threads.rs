@@ -1,7 +1,6 @@
 //! The runtime on plain threads.
 
 use std::fmt;
-use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use super::Runtime;
 use super::pool::Pool;
 use super::random::Random;
 use super::suspension::Suspension;
-use super::timer::Timer;
+use super::timer::OwnedTimer;
 
 /// A runtime for programs without an async runtime. It runs each task on its own thread, and
 /// blocking work on a pool of threads. It needs only the standard library and `futures`.
@@ -23,7 +22,7 @@ use super::timer::Timer;
 /// On Linux, Android and Windows, the clock also runs while the computer is suspended.
 pub struct ThreadRuntime {
     pool: Pool,
-    timer: Arc<Timer>,
+    timer: OwnedTimer,
     random: Random,
 }
 
@@ -31,7 +30,7 @@ impl ThreadRuntime {
     /// Creates a runtime. Its threads start with the first task or work.
     #[must_use]
     pub fn new() -> ThreadRuntime {
-        ThreadRuntime { pool: Pool::default(), timer: Timer::new(), random: Random::new() }
+        ThreadRuntime { pool: Pool::default(), timer: OwnedTimer::new(), random: Random::new() }
     }
 }
 

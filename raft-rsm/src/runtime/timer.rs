@@ -1,6 +1,6 @@
 //! The timer of [`ThreadRuntime`](super::ThreadRuntime). A single thread wakes all sleeping tasks. The thread
-//! starts with the first sleep, and exits some time after the last one. An event loop can take the place of
-//! this thread.
+//! starts with the first sleep, and exits some time after the last one, or at once if the runtime is gone. An event
+//! loop can take the place of this thread.
 //!
 //! Each pending sleep must have its waker in `State::sleepers`, and a thread must be watching that map. To
 //! save work, a sleep remembers that it has registered, and does not register again on each poll. So if any
@@ -9,6 +9,7 @@
 //! outlives its event loop would never end.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -48,21 +49,43 @@ struct State {
     waits_until: Duration,
     /// Whether the timer thread is running.
     running: bool,
+    /// Whether the [`OwnedTimer`] was dropped. Sleeps still end, but the thread waits for no further ones.
+    is_abandoned: bool,
     /// The event loop's waker, while a loop takes the place of the timer thread.
     event_loop: Option<Waker>,
 }
 
-impl Timer {
-    pub(super) fn new() -> Arc<Timer> {
-        Arc::new(Timer {
+/// A runtime's reference to its timer.
+pub(super) struct OwnedTimer(Arc<Timer>);
+
+impl Deref for OwnedTimer {
+    type Target = Arc<Timer>;
+
+    fn deref(&self) -> &Arc<Timer> {
+        &self.0
+    }
+}
+
+impl Drop for OwnedTimer {
+    fn drop(&mut self) {
+        lock(&self.state).is_abandoned = true;
+        self.changed.notify_one();
+    }
+}
+
+impl OwnedTimer {
+    pub(super) fn new() -> OwnedTimer {
+        OwnedTimer(Arc::new(Timer {
             origin: Instant::now(),
             suspension: Suspension::new(),
             state: Mutex::new(State::default()),
             changed: Condvar::new(),
             generation: AtomicU64::new(0),
-        })
+        }))
     }
+}
 
+impl Timer {
     pub(super) fn now(&self) -> Duration {
         let suspended = self.suspension.total();
         self.origin.elapsed() + suspended
@@ -141,7 +164,7 @@ impl Timer {
         loop {
             self.wake_due();
             let mut state = lock(&self.state);
-            if state.event_loop.is_some() {
+            if state.event_loop.is_some() || state.is_over() {
                 state.running = false;
                 return;
             }
@@ -181,6 +204,10 @@ impl Timer {
 }
 
 impl State {
+    fn is_over(&self) -> bool {
+        self.is_abandoned && self.sleepers.is_empty()
+    }
+
     /// Returns the time until the first sleep ends, or `None` if there is no sleep.
     fn begin_wait(&mut self, now: Duration) -> Option<Duration> {
         let first = self.sleepers.keys().next().map(|(wake_at, _)| *wake_at);
@@ -224,7 +251,11 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            lock(&self.timer.state).sleepers.remove(&(self.wake_at, id));
+            let mut state = lock(&self.timer.state);
+            state.sleepers.remove(&(self.wake_at, id));
+            if state.is_over() {
+                self.timer.changed.notify_one();
+            }
         }
     }
 }
@@ -235,7 +266,7 @@ mod tests {
 
     #[test]
     fn dropped_sleep_is_removed_from_the_timer() {
-        let timer = Timer::new();
+        let timer = OwnedTimer::new();
         let mut sleep = Box::pin(timer.sleep(Duration::from_secs(3600)));
         let mut context = Context::from_waker(Waker::noop());
         assert!(sleep.as_mut().poll(&mut context).is_pending());
@@ -243,6 +274,27 @@ mod tests {
         assert_eq!(lock(&timer.state).sleepers.len(), 1);
         drop(sleep);
         assert!(lock(&timer.state).sleepers.is_empty());
+    }
+
+    /// Without the runtime's end, the thread would wait for an hour.
+    #[test]
+    fn thread_ends_with_the_runtime_and_its_last_sleep() {
+        for is_sleep_last in [false, true] {
+            let timer = OwnedTimer::new();
+            let shared = Arc::downgrade(&timer);
+            let mut sleep = timer.sleep(WAIT_MAX);
+            assert!(
+                Pin::new(&mut sleep).poll(&mut Context::from_waker(Waker::noop())).is_pending()
+            );
+            let waits = || lock(&timer.state).waits_until == sleep.wake_at;
+            test_support::eventually("the wait", || waits().then_some(()));
+            if is_sleep_last {
+                drop((timer, sleep))
+            } else {
+                drop((sleep, timer))
+            }
+            test_support::eventually("the end", || (shared.strong_count() == 0).then_some(()));
+        }
     }
 
     #[test]
@@ -255,7 +307,7 @@ mod tests {
             }
         }
 
-        let timer = Timer::new();
+        let timer = OwnedTimer::new();
         let interruptions = Arc::new(Count(Mutex::new(0)));
         timer.attach(Arc::clone(&interruptions).into());
         timer.next_wait();

@@ -17,7 +17,7 @@ use super::Runtime;
 use super::pool::Pool;
 use super::random::Random;
 use super::suspension::Suspension;
-use super::timer::Timer;
+use super::timer::OwnedTimer;
 
 /// Runs tasks on a tokio runtime, either multi-threaded or `current_thread`. The time driver of the
 /// tokio runtime must be enabled. The TCP transport on tokio also needs the I/O driver.
@@ -46,7 +46,7 @@ struct Lifetime {
     /// `AssertUnwindSafe` keeps [`TokioRuntime`] `UnwindSafe`.
     sentinel: AssertUnwindSafe<oneshot::Sender<()>>,
     /// Replaces the timer of tokio after the end. It has no thread before then.
-    timer: Arc<Timer>,
+    timer: OwnedTimer,
 }
 
 impl Lifetime {
@@ -77,7 +77,7 @@ impl TokioRuntime {
     pub fn new(handle: Handle) -> TokioRuntime {
         let (sentinel, watched) = oneshot::channel();
         handle.spawn(watched);
-        let lifetime = Lifetime { sentinel: AssertUnwindSafe(sentinel), timer: Timer::new() };
+        let lifetime = Lifetime { sentinel: AssertUnwindSafe(sentinel), timer: OwnedTimer::new() };
         TokioRuntime {
             handle,
             origin: Instant::now(),
