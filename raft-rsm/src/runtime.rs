@@ -5,8 +5,9 @@
 // `threads.rs` and `tokio.rs` implement the trait. Both use `pool.rs` for blocking work, `random.rs` for random
 // numbers, and `suspension.rs` for their clock. `timer.rs` implements `sleep` for `ThreadRuntime`.
 // `event_loop.rs` is a private runtime, on which a node's sockets and its driver share a thread. `job.rs` lists
-// the kinds of blocking work.
+// the kinds of blocking work. `background.rs` runs many small jobs in one task.
 
+mod background;
 pub(crate) mod event_loop;
 mod job;
 mod pool;
@@ -28,6 +29,7 @@ use futures::channel::oneshot;
 pub use futures::executor::block_on;
 use futures::future::{BoxFuture, Either, select};
 
+pub(crate) use self::background::Background;
 pub(crate) use self::job::Job;
 pub use self::threads::ThreadRuntime;
 #[cfg(feature = "tokio")]

@@ -36,6 +36,8 @@ use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, St
 pub struct HostClient {
     hosts: Arc<Hosts>,
     silence: Arc<Silence>,
+    /// Closes the dropped sessions of all groups.
+    closing: Arc<crate::runtime::Background>,
     runtime: Arc<dyn Runtime>,
     options: ClientOptions,
 }
@@ -73,7 +75,7 @@ impl HostClient {
         options: ClientOptions,
     ) -> HostClient {
         let options = options.with_valid_pauses();
-        HostClient { hosts, silence: Arc::default(), runtime, options }
+        HostClient { hosts, silence: Arc::default(), closing: Arc::default(), runtime, options }
     }
 
     /// Returns a client for a group. Reuse the client, because it caches the leader. The client keeps working
@@ -82,7 +84,8 @@ impl HostClient {
     /// error; use [`HostClient::locate`] to tell the cases apart.
     #[must_use]
     pub fn group<M: StateMachine>(&self, id: GroupId) -> Client<M> {
-        Client::new(self.hosts.of_group(id), Arc::clone(&self.runtime), self.options.clone())
+        let HostClient { closing, runtime, options, .. } = self.clone();
+        Client::with_background(self.hosts.of_group(id), runtime, options, closing)
     }
 
     /// Returns the reachable hosts that have a replica of the group, without waking the group.

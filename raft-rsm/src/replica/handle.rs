@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::Stream;
 use raft_core::{NodeId, Role};
@@ -103,6 +104,21 @@ impl Handle {
     /// Returns the leader to which this node sends its callers.
     pub(crate) fn other_leader(&self) -> Option<NodeId> {
         self.published.read(|status| status.leader.filter(|leader| *leader != status.id))
+    }
+
+    /// Returns why a request that needs the leader would fail again, after it has failed for the time `waited`.
+    pub(crate) fn why_it_cannot_serve(&self, waited: Duration) -> Option<String> {
+        self.published.read(|status| {
+            // A new node also counts as removed until it hears the leader.
+            let is_outside = status.is_removed() && waited >= self.forwarder.election_timeout;
+            let why = match self.is_witness {
+                true => "is a witness, which has no state; use a full node",
+                false if status.knows_removal => "was removed from the cluster; use a member",
+                false if is_outside => "was removed from the cluster, or has not joined it yet",
+                false => return None,
+            };
+            Some(format!("node {} {why}", status.id))
+        })
     }
 
     /// Adds the fields that only the transport knows, and the wait for the disk.

@@ -7,12 +7,15 @@
 //! So the leader *looks the command up* in the session table. A lookup is a linearizable query, and adds nothing to
 //! the log. It also waits for the leader's last entry, because an earlier copy may not be committed yet.
 
+use std::time::Duration;
+
 use futures::FutureExt;
 use futures::channel::oneshot;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::payload::{Content, Deduplicated, Draft, Payload};
 use crate::codec::protocol::{self, Failure};
+use crate::consistency::Consistency;
 use crate::deduplication::SessionRequest;
 use crate::error::{ProposeError, QueryError};
 use crate::replica::forwarder::error_of;
@@ -96,8 +99,31 @@ pub(crate) fn look_up(
     let (sender, answer) = oneshot::channel();
     let refused = Box::new((draft, refusal));
     intake.request(Request::LookUp { refused, respond: Responder::Local(sender) });
-    answer.map(|answer| match answer.unwrap_or(Err(QueryError::Stopped)) {
+    answer.map(result_of)
+}
+
+/// Looks up a command that the leader has applied. A follower can do that too, because no other copy matters.
+pub(crate) fn look_up_applied(
+    intake: &Intake,
+    draft: Draft,
+) -> impl Future<Output = Result<Value, ProposeError>> + use<> {
+    let (sender, answer) = oneshot::channel();
+    intake.request(Request::Query {
+        len_bytes: draft.overhead(),
+        query: Value::new(Lookup::new(draft, String::new())),
+        consistency: Consistency::Linearizable,
+        wait: Duration::ZERO,
+        seen: None,
+        respond: Responder::Local(sender),
+    });
+    answer.map(result_of)
+}
+
+fn result_of(
+    answer: Result<Result<Value, QueryError>, oneshot::Canceled>,
+) -> Result<Value, ProposeError> {
+    match answer.unwrap_or(Err(QueryError::Stopped)) {
         Ok(value) => value.get().cloned().map(error_of).map_or(Ok(value), Err),
         Err(error) => Err(error_of(error.into())),
-    })
+    }
 }

@@ -25,6 +25,8 @@ pub(crate) type ConfirmCaller = oneshot::Sender<Result<(), ConfirmError>>;
 pub(crate) enum Patience {
     /// A remote client gives up after about a second, but repeats a refused request.
     Client,
+    /// A client in the process of another node, which has forwarded the request. It waits like a remote client.
+    Relayed,
     /// The caller gives up after the request timeout, as a node does that forwards a command.
     Forwarded,
     /// The caller waits until this node answers.

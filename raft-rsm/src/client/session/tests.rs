@@ -178,6 +178,20 @@ fn closed_session_is_forgotten_and_reopens() {
 }
 
 #[test]
+fn session_closes_itself_after_its_last_future() {
+    let (session, node) = session();
+    assert_eq!(propose(&session, 10), Ok(1));
+    let last = session.clone().propose(&20);
+    drop(session);
+    assert_eq!(crate::block_on(last), Ok(2));
+    test_support::eventually("the end of the client", || {
+        (Arc::strong_count(&node) == 1).then_some(())
+    });
+    let replica = lock(&node.0);
+    assert_eq!((replica.opened, replica.sessions.usage().sessions), (1, 0));
+}
+
+#[test]
 fn parallel_commands_open_one_session() {
     let (session, node) = session();
     let proposals = (0..500).map(|command| session.propose(&command));

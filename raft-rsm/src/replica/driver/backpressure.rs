@@ -134,7 +134,7 @@ impl Backpressure {
         pressure.commit_time.follow(driver.state);
         pressure.report.expire(driver.state);
         if !self.has_throttled() {
-            return;
+            return self.pressure().commands.forget_applied(driver.state);
         }
         if self.pressure().look_at <= driver.state.now
             || commands::is_leaving(driver.state) && self.throttled_commands() > 0

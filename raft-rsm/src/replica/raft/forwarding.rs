@@ -25,9 +25,12 @@ use crate::{Principal, StateMachine};
 ///   [stale](crate::Consistency::Stale) query at this node may not reflect the command yet.
 /// - A response that postcard cannot carry gives [`ProposeError::NoResponse`] at a follower. The leader
 ///   returns the response, and logs one warning if the cluster has other members.
-/// - [`ProposeError::NotLeader`] means that no leader was reached in time. It is returned at once
-///   if one of the two nodes refuses the other's
-///   certificate, or if this node cannot call other nodes ([`crate::Transport::connector`]).
+/// - A response longer than [`crate::transport::TcpLimits::frame_bytes_max`] arrives only if its command has a session
+///   or a name, and the nodes have room to store it. In a cluster of several nodes, the leader too gives `NoResponse`
+///   for a response that no follower could get.
+/// - [`ProposeError::NotLeader`] means that no leader was reached in time. It is returned at once at a witness
+///   or a removed node, if one of the two nodes refuses the other's certificate, or if this node cannot call other
+///   nodes ([`crate::Transport::connector`]).
 ///
 /// The node calls the leader with its own certificate. The commands in progress are limited by
 /// [`crate::Options::requests_pending_max`] and [`crate::Options::requests_pending_bytes_max`].

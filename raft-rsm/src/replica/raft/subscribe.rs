@@ -98,7 +98,12 @@ impl<M: StateMachine> Raft<M> {
             Err(QueryError::Failed { problem }) => {
                 Err(SubscriptionError::Failed { reason: problem })
             }
-            Err(error) => Err(SubscriptionError::Interrupted { reason: error.to_string() }),
+            Err(error) => Err(match self.handle.why_it_cannot_serve(Duration::ZERO) {
+                Some(reason) if self.handle.is_witness => SubscriptionError::Failed { reason },
+                why => SubscriptionError::Interrupted {
+                    reason: why.unwrap_or_else(|| error.to_string()),
+                },
+            }),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::assert_matches;
 
+use futures::StreamExt;
 use raft_rsm::{Consistency, NodeId, ProposeError, QueryError, block_on};
 use test_cluster::{Kind, assert_fails};
 use test_support::eventually;
@@ -39,6 +40,12 @@ fn survives_the_loss_of_the_only_current_state(mut site: Site) {
     assert_matches!(block_on(witness.propose(1)), Err(ProposeError::NotLeader { .. }));
     let stale = block_on(witness.query_with((), Consistency::Stale));
     assert_matches!(stale, Err(QueryError::NotLeader { .. }));
+    let session = witness.forwarding().session();
+    assert!(block_on(session.propose(&1)).unwrap_err().to_string().contains("is a witness"));
+    for mut stream in [witness.subscribe(&()), session.client().subscribe(&())] {
+        let error = block_on(stream.next()).unwrap().unwrap_err();
+        assert!(error.ends_stream() && error.to_string().contains("is a witness"), "{error}");
+    }
 
     site.stop(2);
     compact(&site, 1);

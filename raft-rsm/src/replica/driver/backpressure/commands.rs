@@ -50,7 +50,7 @@ impl Proposal {
             // A greedy client may have many sessions.
             Patience::Client => connection.or(session),
             // All callers at a node share its connection.
-            Patience::Forwarded | Patience::Local => session.or(connection),
+            Patience::Relayed | Patience::Forwarded | Patience::Local => session.or(connection),
         };
         Ticket { caller: Caller { patience, source }, arrived_at, bytes: self.len_bytes() }
     }

@@ -8,10 +8,11 @@ use crate::deduplication::{SessionId, SessionRequest};
 use crate::replica::driver::fixtures::*;
 use crate::replica::machine::Value;
 use crate::replica::metrics::{Call, Recorded};
-use crate::replica::request::Patience::{self, Client, Forwarded, Local};
+use crate::replica::request::Patience::{self, Client, Forwarded, Local, Relayed};
 use crate::replica::request::Request;
-use crate::replica::responder::Proposer;
+use crate::replica::responder::{Proposer, Responder};
 use crate::sync::lock;
+use crate::transport::{Recipient, Reply};
 
 /// A leader whose machine works only when the test says so.
 struct Stand {
@@ -170,7 +171,7 @@ fn window_stays_small_between_rare_long_commands() {
 
 #[test]
 fn refusal_comes_before_the_caller_gives_up_also_in_a_hold() {
-    for (patience, millis) in [(Client, 500), (Forwarded, 8000), (Local, 10_000)] {
+    for (patience, millis) in [(Client, 500), (Relayed, 500), (Forwarded, 8000), (Local, 10_000)] {
         let mut stand = Stand::new();
         stand.state.is_founded = false;
         stand.propose(1, patience);
@@ -225,6 +226,56 @@ fn wait_is_cut_if_commands_leave_the_queue_but_time_out() {
             stand.propose(1, Forwarded);
         }
         assert_eq!(stand.refused() > 0, is_cut, "{under_way} commands");
+    }
+}
+
+#[test]
+fn command_applied_long_ago_counts_as_no_timeout() {
+    let first_refusal = |old: Patience| {
+        let mut stand = Stand::new();
+        stand.propose(7, Local);
+        (0..7).for_each(|_| _ = stand.apply(1, 1500 * MS));
+        stand.propose(1, old);
+        stand.apply(1, 1500 * MS);
+        stand.pass(3600 * SECOND);
+        stand.propose(7, Forwarded);
+        (0..30).position(|_| {
+            stand.apply(1, 1500 * MS);
+            stand.propose(1, Forwarded);
+            stand.refused() > 0
+        })
+    };
+    assert_eq!(first_refusal(Forwarded), Some(first_refusal(Local).unwrap()));
+}
+
+#[test]
+fn sessions_take_turns_on_the_connection_of_a_follower() {
+    struct Connection;
+
+    impl Recipient for Connection {
+        fn send(self: Box<Self>, _: Option<bytes::Bytes>) {}
+
+        fn connection(&self) -> Option<usize> {
+            Some(1)
+        }
+    }
+
+    for (patience, place) in [(Client, 9), (Relayed, 1)] {
+        let mut stand = Stand::new();
+        stand.propose(6, Local);
+        let draft = |session| {
+            let request = SessionRequest { session, sequence: 0, answered_below: 0 };
+            Draft::encoded_command(Deduplicated::InSession(request), 1, &[])
+        };
+        for draft in [1, 1, 1, 1, 1, 1, 1, 1, 1, 2].map(SessionId).map(draft) {
+            let respond = Proposer::Command(Responder::remote(Reply::to(Connection)));
+            let proposal = Proposal { draft, respond, patience, arrived_at: stand.state.now };
+            stand.backpressure.add_command(proposal, &stand.state);
+        }
+        stand.pass(MS);
+        let mut waiting = std::iter::from_fn(|| stand.backpressure.pressure().commands.release());
+        let urgent = draft(SessionId(2));
+        assert_eq!(waiting.position(|it| it.draft.payload() == urgent.payload()), Some(place));
     }
 }
 

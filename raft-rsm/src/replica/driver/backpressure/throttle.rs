@@ -54,12 +54,14 @@ pub(super) struct Ticket {
 
 impl Ticket {
     fn queue(&self) -> usize {
-        usize::from(self.caller.patience == Patience::Client)
+        usize::from(matches!(self.caller.patience, Patience::Client | Patience::Relayed))
     }
 
     fn wait_max(&self, request_timeout: Duration, is_lasting: bool) -> Duration {
         match self.caller.patience {
-            Patience::Client => CLIENT_WAIT_MAX.min(request_timeout / CLIENT_PART),
+            Patience::Client | Patience::Relayed => {
+                CLIENT_WAIT_MAX.min(request_timeout / CLIENT_PART)
+            }
             Patience::Forwarded | Patience::Local if is_lasting => request_timeout / LASTING_PART,
             Patience::Forwarded => request_timeout - request_timeout / ANSWER_PART,
             Patience::Local => request_timeout,
@@ -171,7 +173,7 @@ impl<T> Throttle<T> {
             let first = *self.first_timeout_at.get_or_insert(now);
             self.is_lasting |= now.saturating_sub(first) >= timeout;
         }
-        self.in_log.take_if(|(index, _)| *index <= state.applied);
+        self.forget_applied(state);
         let is_lasting = self.is_lasting || is_hurried;
         let is_late = |(it, _): &&(Ticket, T)| {
             now.saturating_sub(it.arrived_at) >= it.wait_max(timeout, is_lasting)
@@ -188,6 +190,11 @@ impl<T> Throttle<T> {
             });
         }
         late
+    }
+
+    /// Must also be called while no request waits, or an old command would later count as a timeout.
+    pub(super) fn forget_applied(&mut self, state: &State) {
+        self.in_log.take_if(|(index, _)| *index <= state.applied);
     }
 
     pub(super) fn retain(&mut self, keeps: impl Fn(&T) -> bool) {
