@@ -246,7 +246,10 @@ fn token_of_environment() -> Result<Token, Failure> {
 
 async fn hold_lock(args: HoldArgs) -> Result<(), Failure> {
     let LockArgs { name, ttl, wait, .. } = &args.lock;
-    hold::run(&args.lock.connect()?, name, *ttl, *wait, &FencedFile::new(&args.file)).await
+    let locks = args.lock.connect()?;
+    let held = hold::run(&locks, name, *ttl, *wait, &FencedFile::new(&args.file)).await;
+    let _ = tokio::time::timeout(CLOSE_WITHIN, locks.clerk().close()).await;
+    held
 }
 
 /// Returns the locks in the store of `client`.

@@ -314,8 +314,9 @@ async fn count(args: CountArgs) -> Result<(), Failure> {
     let scratch = scratch.map_err(at(&output)).map_err(Failure::environment)?;
     let plan = Arc::new(Plan { inputs, parts, scratch: scratch.path().into(), timeout_ms });
     let session = client.connect::<Coordinator>()?.session();
-    let submitted = session.propose(&Command::Submit(Arc::clone(&plan))).await?;
-    let Some(Response::Submitted(id)) = submitted else {
+    let submitted = session.propose(&Command::Submit(Arc::clone(&plan))).await;
+    let _ = session.close().await; // After an error, the session expires by itself.
+    let Some(Response::Submitted(id)) = submitted? else {
         return Err(Failure::refused("too many jobs are running; try later"));
     };
     eprintln!("waiting for the workers to finish job {id}");

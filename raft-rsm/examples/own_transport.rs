@@ -261,6 +261,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         block_on(leader.shutdown());
     }
     println!("the counter is {}", block_on(session.propose(&1))?);
+    block_on(session.close())?;
     for replica in &replicas {
         block_on(replica.shutdown());
     }
