@@ -431,17 +431,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'raft_session_bytes{instance="faulty"}', values: 81+0x40}
-      - {series: 'raft_session_bytes{instance="healthy"}', values: 80+0x40}
-      - {series: 'raft_session_bytes_max{instance="faulty"}', values: 100+0x40}
-      - {series: 'raft_session_bytes_max{instance="healthy"}', values: 100+0x40}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 30m
-        exp_samples: [{labels: '{alertname="RaftSessionsNearLimit", instance="faulty"}', value: 1}]
-
-  - interval: 1m
-    input_series:
       - {series: 'raft_version_known{instance="faulty"}', values: 2+0x40}
       - {series: 'raft_version_known{instance="healthy"}', values: 2+0x40}
       - {series: 'raft_version{instance="faulty"}', values: 1+0x40}

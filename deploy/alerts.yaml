@@ -223,10 +223,10 @@ groups:
           manual: docs/http.md#exactly-once
 
       - alert: RaftSessionsNearLimit
-        expr: raft_sessions > 0.8 * raft_sessions_max or raft_session_bytes > 0.8 * raft_session_bytes_max
+        expr: raft_sessions > 0.8 * raft_sessions_max
         labels: {severity: warning}
         annotations:
-          summary: The cluster will soon refuse new sessions. Use one session per client process, or raise the limit.
+          summary: The cluster will soon refuse new sessions. Close sessions before a process exits, or raise the limit.
           manual: docs/metrics.md#sessions-and-idempotency-keys
 
       - alert: RaftUpgradeIncomplete

@@ -22,9 +22,12 @@ pub(super) fn findings(judge: &Judge<'_>) -> Vec<Finding> {
         let remedy = "wait for its end, which needs a majority of the old and of the new voters";
         findings.push(Finding::new(Kind::JointConfiguration, Vec::new(), problem, remedy));
     }
-    let tables = [("sessions", freshest.remembered.sessions), ("names", freshest.remembered.names)];
-    for (name, TableStatus { count, count_max, bytes, bytes_max, .. }) in tables {
-        if count as f64 > 0.8 * count_max as f64 || bytes as f64 > 0.8 * bytes_max as f64 {
+    // The bytes of sessions do not count, because idle sessions give them to active ones.
+    let remembered = &freshest.remembered;
+    let tables = [("sessions", remembered.sessions, false), ("names", remembered.names, true)];
+    for (name, TableStatus { count, count_max, bytes, bytes_max, .. }, bytes_count) in tables {
+        let lacks_bytes = bytes_count && bytes as f64 > 0.8 * bytes_max as f64;
+        if count as f64 > 0.8 * count_max as f64 || lacks_bytes {
             let problem = format!("the table of {name} is more than 80 % full");
             let remedy = "raise its limit";
             findings.push(Finding::new(Kind::TableNearlyFull, Vec::new(), &problem, remedy));
