@@ -15,6 +15,7 @@ pub mod linearizability;
 mod liveness;
 mod log_matching;
 mod read_rounds;
+pub(crate) mod session_order;
 pub(crate) mod stale;
 mod state_machine_safety;
 mod stored;
@@ -49,11 +50,14 @@ pub(crate) const STALE_READS: &str = "stale reads";
 /// The name of the checker that compares the members' states after a run.
 pub(crate) const SAME_STATE: &str = "same state";
 
+/// The name of the checker that compares the calls of ordered sessions with the log after a run.
+pub(crate) const SESSION_ORDER: &str = "session order";
+
 /// The name of the workload's own check after a run.
 pub(crate) const WORKLOAD: &str = "workload";
 
 /// The names of all checkers.
-pub const NAMES: [&str; 13] = [
+pub const NAMES: [&str; 14] = [
     "election safety",
     "leader append-only",
     "log matching",
@@ -66,6 +70,7 @@ pub const NAMES: [&str; 13] = [
     LINEARIZABILITY,
     STALE_READS,
     SAME_STATE,
+    SESSION_ORDER,
     WORKLOAD,
 ];
 
@@ -161,7 +166,7 @@ mod tests {
         };
         let checkers = all(BudgetsChecker::new(budgets), Duration::MAX);
         let mut names: Vec<&str> = checkers.iter().map(|checker| checker.name()).collect();
-        names.extend([STALE_READS, SAME_STATE, WORKLOAD]);
+        names.extend([STALE_READS, SAME_STATE, SESSION_ORDER, WORKLOAD]);
         assert_eq!(names, NAMES);
     }
 }

@@ -14,6 +14,7 @@
 //! | `liveness.rs` | checks that groups recover without requests |
 //! | `story.rs`, `chain.rs` | the clients, the operators and the machine of `raft-sim hosts` |
 //! | `story/departure.rs` | checks that a planned departure fails no read, and leaves no command in doubt |
+//! | `story/ordered.rs` | checks the order of ordered sessions |
 //! | `story/starts.rs` | checks the first stale read of a restarted replica |
 //! | `story/operations.rs`, `story/space.rs` | check that the procedures of the manual do what they promise |
 //! | `story/mishaps.rs` | the same with second operators, used ids, returning machines and hidden damage |
@@ -315,7 +316,11 @@ impl World {
         let addresses = lock(&self.directory).addresses.clone();
         let list = Vec::from_iter(addresses.iter().map(|(id, address)| format!("{id}={address}")));
         let Setup {
-            snapshot_log_bytes: log_bytes, batch_delay_max, divergence_check_entries, ..
+            seed,
+            snapshot_log_bytes: log_bytes,
+            batch_delay_max,
+            divergence_check_entries,
+            ..
         } = self.setup;
         let verifies = lock(&self.verifying).contains(&id);
         let options =
@@ -335,6 +340,7 @@ impl World {
                 options.verify_start = verifies;
                 options.batch_delay_max = batch_delay_max;
                 options.divergence_check_entries = divergence_check_entries;
+                story::ordered::draw_options(seed, group, options);
             })
     }
 

@@ -2,6 +2,7 @@
 //! states which version of the register it expects to replace.
 
 mod forwarded;
+pub(crate) mod ordered;
 mod panicking;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,12 @@ const CHECKED_EARLY: &[u8] = b"checked early";
 /// The reason for that refusal.
 const OUTDATED: &str = "the register has a later version";
 
+/// The admission refuses each write of this value.
+const INADMISSIBLE: &[u8] = b"inadmissible";
+
+/// A write that expects this version always succeeds.
+const ANY_VERSION: u64 = u64::MAX;
+
 /// Returns whether the admission refuses the serialized `command` once it has been applied.
 pub(crate) fn is_admitted_only_once(command: &[u8]) -> bool {
     postcard::from_bytes::<Write>(command).is_ok_and(|it| it.value.starts_with(CHECKED_EARLY))
@@ -57,7 +64,7 @@ pub struct Write {
     /// The register.
     pub register: u8,
     /// The version that the register must have for the write to succeed. It is 0 for a register
-    /// that was never written.
+    /// that was never written. `u64::MAX` matches any version.
     pub version: u64,
     /// The new value.
     pub value: Vec<u8>,
@@ -93,6 +100,7 @@ impl StateMachine for Registers {
     fn apply(&mut self, context: &Context, write: Write) -> Written {
         let Write { register, version, value } = write;
         let current = self.registers.get(&register).map_or(0, |register| register.version);
+        let version = if version == ANY_VERSION { current } else { version };
         if current != version {
             return Written::Version(current);
         }
@@ -111,6 +119,9 @@ impl StateMachine for Registers {
             let is_outdated = published.get(&write.register) > Some(&write.version);
             match is_outdated && write.value.starts_with(CHECKED_EARLY) {
                 true => Err(OUTDATED.to_owned()),
+                false if write.value == INADMISSIBLE => {
+                    Err("no register takes this value".to_owned())
+                }
                 false => Ok(()),
             }
         })

@@ -38,7 +38,9 @@ use self::rollout::Rollout;
 use self::story::{PlannedWork, story};
 use crate::checkers::linearizability::{Undecided, Verdict};
 use crate::checkers::stale::StaleReads;
-use crate::checkers::{self, Checker, LINEARIZABILITY, SAME_STATE, STALE_READS, WORKLOAD};
+use crate::checkers::{
+    self, Checker, LINEARIZABILITY, SAME_STATE, SESSION_ORDER, STALE_READS, WORKLOAD,
+};
 use crate::cluster::{AnyCluster, Cluster, NodeSetup, Program};
 use crate::event::Listener;
 use crate::executor::Executor;
@@ -49,6 +51,7 @@ use crate::observed::RowLayout;
 use crate::plan::{Bounds, Plan, PlanError, has_read_bursts, has_slow_machines};
 use crate::random::Random;
 use crate::recorder::{Recorder, TraceTo, Violation};
+use crate::registers::ordered::OrderedCallers;
 use crate::report::{Counts, Report};
 use crate::timeline::Timeline;
 use crate::workload::subscribers::{SUBSCRIPTIONS, Subscribers};
@@ -360,9 +363,12 @@ impl Settings {
             nemesis.draw_foreign_nodes(Random::new(plan.seed).fork("foreign nodes"), plan.duration);
         }
         let subscribers = Subscribers::draw(&run.cluster, plan, &*workload);
+        let ordered = OrderedCallers::draw(plan.seed, &run.cluster)
+            .filter(|_| self.bounds.draws_settings && is_watching(SESSION_ORDER));
         let planned = self.bounds.draws_settings.then(|| PlannedWork {
             departure: Departure::draw(plan.seed, &self.bounds.faults),
             beside_impaired: ImpairedWork::draw(plan.seed, &self.bounds.faults),
+            ordered: ordered.clone(),
         });
         let story = story(
             plan.clone(),
@@ -400,6 +406,9 @@ impl Settings {
             let differing = told_differently.or_else(|| run.differing(&*workload));
             if let Some(problem) = differing.filter(|_| is_watching(SAME_STATE)) {
                 run.violate(SAME_STATE, problem);
+            }
+            if let Some(Err(problem)) = ordered.as_ref().map(OrderedCallers::check) {
+                run.violate(SESSION_ORDER, problem);
             }
             if is_watching(WORKLOAD)
                 && let Err(problem) = workload.judge(&run.cluster)

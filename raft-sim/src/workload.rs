@@ -4,6 +4,7 @@
 //! from the rest of the simulator.
 
 mod any;
+pub(crate) mod ordered;
 pub(crate) mod subscribers;
 
 use std::collections::BTreeMap;

@@ -74,10 +74,14 @@ impl AnyCluster {
         self.ports().arrivals.get_or_insert(0);
     }
 
+    pub(crate) fn compares_clusters(&self) -> bool {
+        self.ports().arrivals.is_some()
+    }
+
     /// Returns the connector of a client that at first knows only `nodes`.
     pub(super) fn client_connector(&self, number: u64, nodes: &[NodeId]) -> Arc<dyn Connector> {
         let calls = self.network().connector_to(number, nodes);
-        if self.ports().arrivals.is_none() {
+        if !self.compares_clusters() {
             return calls;
         }
         let runtime = self.world_runtime(number);

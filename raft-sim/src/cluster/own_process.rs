@@ -9,7 +9,6 @@ use raft_rsm::{ClientError, ProposeError, Session, SessionRequest, StateMachine}
 use super::{AnyCluster, Cluster};
 use crate::event::{CallId, CallOutcome, Digest, Event, OWN_PROCESS, OWN_READ, RequestKind};
 use crate::model::machine::AnyMachine;
-use crate::observed::ObservedMachine;
 
 /// How the nodes recognize a forwarded command that arrives again.
 pub(crate) enum Deduplication {
@@ -113,16 +112,17 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Proposes `command` in a session of the node `id`. The checkers see one plain request, so the command
     /// must be applied at most once, and not at all after a definite failure.
-    pub(crate) async fn forward_in_session(
+    pub(crate) fn forward_in_session<N: StateMachine>(
         &self,
         id: NodeId,
-        session: &Session<ObservedMachine<M>>,
-        command: M::Command,
-    ) -> Result<M::Response, ClientError> {
-        let encoded = raft_rsm::wire::encode_command(&command).unwrap_or_default();
+        session: &Session<N>,
+        command: &N::Command,
+    ) -> impl Future<Output = Result<N::Response, ClientError>> + Send + use<M, N> {
+        let encoded = raft_rsm::wire::encode_command(command).unwrap_or_default();
         let kind = RequestKind::Propose(Digest::of(&encoded));
         let proposal = ReportedProposal::new(self.any.clone(), id, kind, encoded.len());
-        proposal.end_with(session.propose(&command).await, ClientError::may_take_effect)
+        let response = session.propose(command);
+        async move { proposal.end_with(response.await, ClientError::may_take_effect) }
     }
 }
 

@@ -17,6 +17,9 @@ use raft_rsm::{Admission, Context, SnapshotView, StateMachine};
 /// The reason why the admission refuses a command.
 pub(super) const APPLIED: &str = "the group has this command";
 
+/// The admission always refuses this command.
+pub(super) const INADMISSIBLE: u64 = 1 << 63;
+
 /// The number of applied commands, and the last of these commands.
 pub(super) type State = (usize, u64);
 
@@ -70,6 +73,7 @@ impl StateMachine for Chain {
         let checks = Arc::clone(&self.checks);
         Arc::new(move |command| match checks.of(group, |it| it.commands.contains(command)) {
             true => Err(APPLIED.to_owned()),
+            false if *command == INADMISSIBLE => Err("no group accepts this command".to_owned()),
             false => Ok(()),
         })
     }
@@ -151,6 +155,10 @@ impl Checks {
         self.of(group, |it| {
             *it = History { commands, inherited, acknowledged, ..History::default() }
         });
+    }
+
+    pub(super) fn commands(&self, group: GroupId) -> Vec<u64> {
+        self.of(group, |history| history.commands.clone())
     }
 
     pub(super) fn commands_up_to(&self, group: GroupId, last: LogIndex) -> usize {

@@ -4,6 +4,7 @@
 mod departure;
 mod mishaps;
 mod operations;
+pub(super) mod ordered;
 mod overload;
 mod rollout;
 mod space;
@@ -14,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::future::{join_all, join3, join5};
+use futures::future::{join, join_all, join3, join5};
 use raft_rsm::host::{GroupError, GroupId, HostClient, HostOptions};
 use raft_rsm::{ClientError, Consistency, NodeId};
 
@@ -133,7 +134,9 @@ impl Story<'_> {
             self.warm_up().await;
             world.faults().await;
         };
-        let (.., is_restored) = join5(users, operators, others, faults, self.restore()).await;
+        let users = join(users, self.use_ordered_sessions());
+        let ((_, ordered), .., is_restored) =
+            join5(users, operators, others, faults, self.restore()).await;
 
         let is_kept = |id: &GroupId| *id != DESTROYED && (*id != RESTORED || is_restored);
         let (mut groups, destroyed): (Vec<_>, Vec<_>) =
@@ -165,6 +168,7 @@ impl Story<'_> {
         world.settle(&groups, &[]).await;
         self.place_all(&groups).await;
         self.compare_states(&groups).await;
+        self.check_order(&ordered);
         if random.chance(0.03) {
             world.await_no_packets(&groups).await;
             world.count("runs that end without any packet of a group");

@@ -12,7 +12,10 @@ use futures::channel::oneshot;
 use futures::future::{Either, select};
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::transport::{CallError, Connector, Reply};
-use raft_rsm::wire::{Known, Outcome, Request, read_answer, read_consistency, read_request};
+use raft_rsm::wire::{
+    Known, Outcome, Request, read_answer, read_consistency, read_request, read_round,
+    read_round_answer,
+};
 
 use super::conditions::Direction;
 use super::lies::{LIE_CHANCE, Lie};
@@ -89,6 +92,7 @@ impl Connector for ClientConnector {
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
         let (end, ended) = oneshot::channel();
+        let mut round = self.network.report_round(self.client, to, &request);
         let id = self.network.ask(self.client, to, request, end);
         let network = self.network.clone();
         let mut guard = CallGuard { network, id, outcome: CallOutcome::Maybe };
@@ -101,11 +105,21 @@ impl Connector for ClientConnector {
         };
         match end {
             End::Answered(answer) => {
-                guard.outcome = outcome(&answer);
+                guard.outcome = outcome(read_answer(&answer));
+                if !round.is_empty() {
+                    let each = read_round_answer(&answer, round.len()).unwrap_or_default();
+                    round
+                        .iter_mut()
+                        .zip(each)
+                        .for_each(|(it, own)| it.outcome = outcome(Some(own)));
+                }
                 Ok(answer)
             }
             End::NotSent(reason) => {
-                guard.outcome = CallOutcome::Refused;
+                round
+                    .iter_mut()
+                    .chain([&mut guard])
+                    .for_each(|it| it.outcome = CallOutcome::Refused);
                 Err(CallError::NotSent { to, reason: reason.to_owned() })
             }
             End::MaybeSent(reason) => Err(CallError::MaybeSent { to, reason: reason.to_owned() }),
@@ -152,6 +166,19 @@ impl Drop for CallGuard {
 }
 
 impl Network {
+    /// If `request` is a round, reports each of its commands to the checkers as a call of its own.
+    fn report_round(&self, client: u64, to: NodeId, request: &[u8]) -> Vec<CallGuard> {
+        let report = |part| {
+            let Request::ProposeKnown { known, command } = part else { return None };
+            let call = self.local_call();
+            let kind = known_kind(known, command);
+            let event = Event::Asked { call, client, to, kind, bytes: command.len() };
+            self.emit(&self.lock(), self.now(), event);
+            Some(CallGuard { network: self.clone(), id: call.0, outcome: CallOutcome::Maybe })
+        };
+        read_round(request).into_iter().flatten().filter_map(report).collect()
+    }
+
     /// Sends a request and returns the id of the call. `end` receives the result, unless the
     /// deadline passes first.
     fn ask(&self, client: u64, to: NodeId, request: Bytes, end: oneshot::Sender<End>) -> u64 {
@@ -162,7 +189,8 @@ impl Network {
             return id;
         }
         let kind = request_kind(&request);
-        let bytes = request.len();
+        // The checkers allow entries of this length, but a round is no entry.
+        let bytes = if read_request(&request) == Some(Request::Round) { 0 } else { request.len() };
         self.emit(&state, now, Event::Asked { call: CallId(id), client, to, kind, bytes });
         state.calls.insert(id, Call { client, to, kind, end });
 
@@ -370,27 +398,29 @@ impl State {
 fn request_kind(request: &[u8]) -> RequestKind {
     match read_request(request) {
         Some(Request::Propose(command)) => RequestKind::Propose(Digest::of(command)),
-        Some(Request::ProposeKnown { known, command }) => {
-            let known = match known {
-                Known::InSession(session, sequence) => {
-                    Digest::of(&[session.0.to_le_bytes(), sequence.to_le_bytes()].concat())
-                }
-                Known::ByName(name) => Digest::of(name),
-            };
-            RequestKind::ProposeKnown { known, command: Digest::of(command) }
-        }
+        Some(Request::ProposeKnown { known, command }) => known_kind(known, command),
         Some(Request::Session) => RequestKind::Session,
         Some(Request::Query(_)) => {
             RequestKind::Query(read_consistency(request).unwrap_or_default())
         }
         // All other requests count as status requests, because they bring the checkers no new command or query.
-        // This includes forwarded commands, which `Cluster::forward` has already reported.
+        // This includes forwarded commands and rounds, which were reported already.
         Some(Request::Status | _) | None => RequestKind::Status,
     }
 }
 
-fn outcome(answer: &[u8]) -> CallOutcome {
-    match read_answer(answer) {
+fn known_kind(known: Known<'_>, command: &[u8]) -> RequestKind {
+    let known = match known {
+        Known::InSession(session, sequence) => {
+            Digest::of(&[session.0.to_le_bytes(), sequence.to_le_bytes()].concat())
+        }
+        Known::ByName(name) => Digest::of(name),
+    };
+    RequestKind::ProposeKnown { known, command: Digest::of(command) }
+}
+
+fn outcome(answer: Option<Outcome<'_>>) -> CallOutcome {
+    match answer {
         Some(Outcome::Answered(_)) => CallOutcome::Answered,
         Some(Outcome::Refused) => CallOutcome::Refused,
         // If the client cannot decode the answer, it does not know the outcome.

@@ -111,7 +111,7 @@ async fn write_in_session(
     let forwards = cluster.status(node).is_some_and(|it| it.role != Role::Leader);
     let mut is_answered = false;
     let call = async {
-        let result = cluster.forward_in_session(node, &session, write.clone()).await;
+        let result = cluster.forward_in_session(node, &session, write).await;
         is_answered = result.is_ok();
         outcome(result.map(|written| (written, false)))
     };

@@ -16,6 +16,7 @@ use crate::executor::WORLD;
 use crate::nemesis::{Departure, ImpairedWork, Nemesis};
 use crate::plan::Plan;
 use crate::random::Random;
+use crate::registers::ordered::OrderedCallers;
 use crate::workload::subscribers::Subscribers;
 use crate::workload::{AnySession, AnyWorkload, Shared};
 
@@ -32,11 +33,12 @@ const MISSED_OPERATIONS: usize = 30;
 /// How many operations each client does while the leader is being made to give up its leadership.
 const OPERATIONS_BESIDE_DEPARTURE: usize = 10;
 
-/// The work that the operator does at the end of a run.
+/// The work beside that of the workload: the operator's at the end of a run, and that of ordered sessions.
 #[derive(Default)]
 pub(super) struct PlannedWork {
     pub(super) departure: Option<Departure>,
     pub(super) beside_impaired: Option<ImpairedWork>,
+    pub(super) ordered: Option<OrderedCallers>,
 }
 
 /// A whole run: the clients work while faults happen. Then all faults end, and every further
@@ -67,7 +69,8 @@ pub(super) async fn story(
     }
     let clients = join_all(clients.into_iter().map(|client| spawn(&cluster, client)));
     let sleep = cluster.sleep(plan.duration);
-    let (sessions, (), ()) = futures::join!(clients, sleep, faults);
+    let ordered = join_all(planned.ordered.iter().map(|callers| callers.work(plan.duration)));
+    let (sessions, ..) = futures::join!(clients, sleep, faults, ordered);
     nemesis.heal().await;
     let sleep = cluster.sleep(checkers::LEADER_WITHIN);
     futures::join!(sleep, nemesis.shut_down_others(checkers::LEADER_WITHIN));
@@ -82,6 +85,9 @@ pub(super) async fn story(
         session
     });
     let mut sessions = join_all(last).await;
+    if let Some(callers) = &planned.ordered {
+        callers.finish().await;
+    }
     subscribers.finish().await;
     catch_up(&cluster).await;
     cluster.founded_again().clear();

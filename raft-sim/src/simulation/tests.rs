@@ -35,7 +35,7 @@ async fn write_at(cluster: &Cluster<Registers>, id: NodeId, first: u64) {
     let session = cluster.replica(id).unwrap().forwarding().session();
     for version in first..first + 20 {
         let write = Write { register: 0, version, value: vec![0; 1_000] };
-        let written = cluster.forward_in_session(id, &session, write).await;
+        let written = cluster.forward_in_session(id, &session, &write).await;
         assert_eq!(written, Ok(Written::Done(version + 1)));
     }
 }

@@ -173,6 +173,15 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
         "stops of outvoted nodes",
         "refused replays",
         "returns to the previous machine",
+        "ordered sessions at a node",
+        "ordered sessions with a held version",
+        "ordered sessions with a full table",
+        "ordered sessions with large commands",
+        "ordered queries answered",
+        "ordered commands with dropped futures",
+        "ordered commands refused alone",
+        "ordered commands with unknown outcome",
+        "failed ordered sessions that work again",
     ] {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(20), "{kind}: {happened:?}");
@@ -227,7 +236,8 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
 
 #[test]
 fn swarm_of_seeds_320_to_329_has_no_violation() {
-    passes(320..test_support::quick_or_full(322, 330), Duration::from_secs(15));
+    let summary = passes(320..test_support::quick_or_full(322, 330), Duration::from_secs(15));
+    assert!(summary.counts.workload.keys().any(|it| it.starts_with("ordered commands")));
 }
 
 #[test]

@@ -116,12 +116,12 @@ fn local_session_gets_through_beside_a_burst() {
     fast(3, |cluster, load| async move {
         let leader = cluster.leader().unwrap();
         let session = cluster.replica(leader).unwrap().forwarding().session();
-        cluster.forward_in_session(leader, &session, u64::MAX - 1).await.unwrap();
+        cluster.forward_in_session(leader, &session, &(u64::MAX - 1)).await.unwrap();
         load.import(Path::Local, vec![20 * MS; 20], 1).await;
         load.costing(20 * MS).send(Path::Local, 400);
         cluster.sleep(300 * MS).await;
         let since = cluster.now();
-        cluster.forward_in_session(leader, &session, u64::MAX).await.unwrap();
+        cluster.forward_in_session(leader, &session, &u64::MAX).await.unwrap();
         assert!(cluster.now() - since < SECOND, "{:?}", cluster.now() - since);
     });
 }
@@ -135,7 +135,7 @@ fn overloaded_sessions_at_a_follower_leave_little_doubt() {
         let node = cluster.replica(follower).unwrap().forwarding();
         let sessions = [(); 10].map(|()| node.session());
         let commands = (1..=300).zip(sessions.iter().cycle());
-        let sent = commands.map(|(it, session)| cluster.forward_in_session(follower, session, it));
+        let sent = commands.map(|(it, session)| cluster.forward_in_session(follower, session, &it));
         let results = futures::future::join_all(sent).await;
         let answered = results.iter().flatten().count();
         let errors = results.iter().filter_map(|result| result.as_ref().err());
