@@ -42,9 +42,13 @@ fn clients_return_errors_after_their_runtime_has_ended() {
         let hosts = options.connect_hosts();
         let mut begun = Box::pin(client.query(&()));
         assert!((&mut begun).now_or_never().is_none());
+        let ordered = client.session().ordered();
+        let mut queued = Box::pin(ordered.propose(&1));
+        assert!((&mut queued).now_or_never().is_none());
         drop(tokio);
 
         assert!(block_on(begun).is_err());
+        assert!(block_on(queued).is_err() && block_on(ordered.query(&())).is_err());
         let error = block_on(client.propose(&1)).unwrap_err();
         assert!(!error.may_take_effect() && error.to_string().contains("shut down"), "{error}");
         assert!(block_on(client.session().propose(&1)).is_err());

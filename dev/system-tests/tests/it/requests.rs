@@ -3,9 +3,11 @@
 mod departures;
 mod impaired;
 mod library_version;
+mod ordered;
 mod panics;
 mod repetitions;
 mod second_founding;
+mod sessions;
 mod second_wipe;
 mod stops;
 mod types;

@@ -64,6 +64,26 @@ fn answered_commands_are_forgotten_and_refused() {
 }
 
 #[test]
+fn following_command_needs_its_predecessor() {
+    let mut sessions = Sessions::default();
+    let id = opened(&mut sessions, 1, 0);
+    let mut follow = |sequence, answered_below| {
+        let turn = sessions.request(request(id, sequence, answered_below), true, seconds(0));
+        if turn == Turn::First {
+            sessions.answered(AnswerKey::Session(id, sequence), Some(b"done"));
+        }
+        turn
+    };
+    let overtakes = || Turn::Refused(SessionRefusal::TooMany);
+    assert_eq!([follow(1, 0), follow(0, 0), follow(2, 0)], [overtakes(), Turn::First, overtakes()]);
+    assert_eq!([follow(1, 0), follow(2, 0)], [Turn::First, Turn::First]);
+    assert_eq!([follow(1, 0), follow(2, 0)], [again(b"done"), again(b"done")]);
+    // The client has given up command 3, so late copies of the later ones no longer wait for it.
+    assert_eq!([follow(5, 4), follow(4, 0), follow(5, 0)], [overtakes(), Turn::First, Turn::First]);
+    assert_eq!(follow(3, 0), Turn::Refused(SessionRefusal::Forgotten));
+}
+
+#[test]
 fn session_limits_its_commands_in_flight() {
     let mut sessions = Sessions::default();
     let id = opened(&mut sessions, 1, 0);

@@ -5,6 +5,7 @@ use std::fs;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::join_all;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorageOptions, Inspection, Recovery};
@@ -93,6 +94,23 @@ fn session_waits_for_the_cluster_and_ends_with_its_node() {
     assert_eq!(block_on(session.propose(&1)), Err(ClientError::Unavailable { reason }));
     for (raft, sum) in site.nodes.values().zip(6..) {
         assert_eq!(block_on(raft.forwarding().session().propose(&1)), Ok(sum));
+    }
+}
+
+#[test]
+fn ordered_session_uses_an_own_transport_and_ends_with_its_node() {
+    let hub = Hub::new(Fault::None);
+    let connector = TransportFactory::connector(&hub, None);
+    let client = Client::<Sum>::new(connector, Arc::new(ThreadRuntime::new()), patient_client());
+    let mut site = sums(3, move |_, options| options.own_transport(hub.clone()));
+    let at_follower = site.follower().forwarding().session().ordered();
+    for (session, before) in [(&client.session().ordered(), 1), (&at_follower, 301)] {
+        let sums = block_on(join_all((0..300).map(|_| session.propose(&1))));
+        assert_eq!(sums, Vec::from_iter((before + 1..=before + 300).map(Ok)));
+    }
+    site.stop_all();
+    for _ in 0..2 {
+        assert!(!block_on(at_follower.propose(&1)).unwrap_err().may_take_effect());
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::transport::{Connector, TcpConnector};
 use raft_rsm::{Access, ClientError, NodeId, Principal, ProposeError, block_on};
@@ -15,6 +16,7 @@ use crate::sockets::{Sockets, on_both_transports};
 on_both_transports! {
     forwarded_command_has_the_rights_of_its_client
     session_at_a_node_has_the_rights_of_its_client
+    ordered_session_has_the_rights_of_its_client
     leader_checks_the_node_and_the_original_client
 }
 
@@ -55,6 +57,19 @@ fn session_at_a_node_has_the_rights_of_its_client(sockets: Sockets) {
         assert_eq!(block_on(node.forwarding().session().propose(&command)), Ok(command.clone()));
     }
     assert_eq!(block_on(site.follower().query(())), Ok(5));
+}
+
+fn ordered_session_has_the_rights_of_its_client(sockets: Sockets) {
+    let site = Secured::stable(sockets, 2);
+    site.wait_for(&[1, 2], |status| status.library_version >= 4);
+    let bob = Some(Principal::new("bob", Access::Write));
+    let at_follower = site.follower().forwarding().for_client(bob).session();
+    for session in [at_follower.ordered(), site.client(site.tls("write/bob")).session().ordered()] {
+        let calls = ["a", "b", "private", "c"].map(|text| session.propose(&text.to_owned()));
+        let refused = Err(ClientError::NotAdmitted { reason: "bob is not alice".to_owned() });
+        let echo = |text: &str| Ok(text.to_owned());
+        assert_eq!(block_on(join_all(calls)), [echo("a"), echo("b"), refused, echo("c")]);
+    }
 }
 
 fn leader_checks_the_node_and_the_original_client(sockets: Sockets) {
