@@ -283,7 +283,9 @@ impl Subscribers {
     fn members(&self) -> Vec<NodeId> {
         match self.cluster.leader().and_then(|id| self.cluster.status(id)) {
             Some(leader) => self.cluster.full_nodes(leader.configuration.members()),
-            None => self.cluster.ids(),
+            None => {
+                self.cluster.ids().into_iter().filter(|id| !self.cluster.is_witness(*id)).collect()
+            }
         }
     }
 

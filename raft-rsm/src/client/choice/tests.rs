@@ -319,6 +319,7 @@ fn no_handle_of_a_client_moves_to_another_cluster() {
         assert_eq!(lock(&world.0).served, []);
         world.set(&[OWN; 3]);
         assert_eq!(world.propose(&client), Ok(OURS));
+        world.run(session.close()).unwrap();
     }
 }
 
