@@ -71,8 +71,11 @@ fn all_kinds(cluster: &Cluster, query: &Query) -> [Subscription<u64>; 2] {
     [cluster.node(ONE).subscribe(query), cluster.client().subscribe(query)]
 }
 
+/// Uses a name, because a dropped session would add another entry later.
 fn write(cluster: &Cluster, key: char, number: u64) -> LogIndex {
-    cluster.wait_for("a write", cluster.client().session().propose(&(key, number))).unwrap()
+    static NAMES: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+    let name = NAMES.fetch_add(1, std::sync::atomic::Ordering::Relaxed).to_le_bytes();
+    cluster.wait_for("a write", cluster.client().propose_once(&name, &(key, number))).unwrap()
 }
 
 /// Returns the next answer with its index. A slow machine may cause interruptions before it.
