@@ -13,7 +13,8 @@
 // |---|---|
 // | `machine.rs`, `engine.rs` | the traits that a user implements |
 // | `store.rs` | joins a machine and an engine into a `StateMachine` with a `Database` |
-// | `opened.rs` | commits, saves and restores, and hands out frozen rows |
+// | `opened.rs` | commits, saves and restores |
+// | `committed.rs` | writes the batches, and hands out frozen rows |
 // | `head.rs` | the records that tie the bookmark to the rows |
 // | `table.rs` | the rows as the machine sees them |
 // | `checked.rs` | the checksums of the rows, and their sum |
@@ -23,6 +24,7 @@
 
 mod cache;
 mod checked;
+mod committed;
 mod engine;
 mod head;
 mod image;

@@ -12,8 +12,12 @@ const BOOKMARK: &str = "raft-bookmark";
 
 pub(crate) fn convert(engine: Fjall) -> io::Result<Fjall> {
     let database = &engine.database;
-    if !database.keyspace_exists(ROWS) && !database.keyspace_exists(BOOKMARK) {
-        return Ok(engine);
+    match (database.keyspace_exists(ROWS), database.keyspace_exists(BOOKMARK)) {
+        (false, false) => return Ok(engine),
+        (false, true) => {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "its rows are lost"));
+        }
+        (true, _) => {}
     }
     let rows = database.keyspace(ROWS, Default::default).map_err(to_io)?;
     let pieces = database.keyspace(BOOKMARK, Default::default).map_err(to_io)?;

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-/// This many rows take 26 MiB.
+/// This many rows take 26 MiB, or twice that after many deletions.
 pub(super) const ROWS_MAX: usize = 900_000;
 /// The limit for a replica on a host.
 pub(super) const SHARED_ROWS_MAX: usize = 7_000;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use super::cache::{Cache, Summary};
-use super::overlay::{Overlay, Scan, after};
+use super::overlay::{ENTRY_BYTES, Overlay, Scan, after};
 use super::{Batch, Row, View, damaged, image};
 use crate::sync::lock;
 
@@ -73,6 +73,7 @@ pub(super) struct Checked {
     pass: Pass,
     /// Frozen rows share the machine's cache, which is ahead of them.
     cache: Arc<Mutex<Cache>>,
+    is_frozen: bool,
 }
 
 impl Checked {
@@ -83,14 +84,30 @@ impl Checked {
         cache: Arc<Mutex<Cache>>,
     ) -> Checked {
         let entries = Overlay::new(base, changes);
-        Checked { entries, totals, changed_bytes: 0, pass: Pass::default(), cache }
+        Checked {
+            entries,
+            totals,
+            changed_bytes: 0,
+            pass: Pass::default(),
+            cache,
+            is_frozen: false,
+        }
+    }
+
+    pub(super) fn frozen(self) -> Checked {
+        Checked { is_frozen: true, ..self }
     }
 
     pub(super) fn get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let value = self.entries.get(&tagged(self.totals.value_tag(), key))?;
         let found = value.as_ref().map(|value| summary(key, value));
-        if found.is_none() || lock(&self.cache).get(key) != Some(found) {
+        let cached = lock(&self.cache).get(key);
+        if found.is_none() || cached != Some(found) {
             verify(found, self.entries.get(&tagged(self.totals.checksum_tag(), key))?)?;
+        }
+        // The sum may never show this, because a write to the row takes the old checksum from the cache.
+        if !self.is_frozen && cached.is_some_and(|cached| cached != found) {
+            return Err(damaged("a row is lost or outdated"));
         }
         Ok(value)
     }
@@ -109,9 +126,7 @@ impl Checked {
     }
 
     pub(super) fn replace(&mut self, key: &[u8], old: Option<Summary>, value: Option<Vec<u8>>) {
-        /// The memory of two entries of a map, without their keys and values.
-        const OVERHEAD_BYTES: usize = 200;
-        self.changed_bytes += OVERHEAD_BYTES + 2 * key.len() + value.as_ref().map_or(0, Vec::len);
+        self.changed_bytes += 2 * (ENTRY_BYTES + key.len()) + value.as_ref().map_or(0, Vec::len);
         let new = value.as_ref().map(|value| summary(key, value));
         lock(&self.cache).set(key, new);
         let mut changes = lock(&self.entries.changes);

@@ -12,7 +12,7 @@ pub type Batch = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Reads one ordered space of keys: that of an [`Engine`], or a snapshot of it.
 ///
-/// Each key and each bound has 1 to 65,535 bytes. A value may be empty, or have many megabytes.
+/// Each key and each bound has 1 to 65,535 bytes, and no range is empty. A value may be empty, or have many megabytes.
 ///
 /// # Errors
 /// Any error of an engine stops its node, except that of a [write](Engine::write) to a full disk. Keep the kind of
@@ -52,8 +52,8 @@ pub trait Engine: View {
     /// Returns a view that later batches do not change. It must be cheap, and may live for a whole transfer of the
     /// state.
     ///
-    /// With the default `None`, the library makes such views itself. While a view lives, the library then keeps the
-    /// old value of each overwritten or deleted row in memory.
+    /// With the default `None`, the library makes such views itself. While a view lives, it then reads and keeps the old
+    /// value of each row that changes, so commands are slower during a transfer.
     ///
     /// # Errors
     /// The node stops.

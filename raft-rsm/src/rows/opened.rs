@@ -1,15 +1,15 @@
 //! An open engine with its rows: commits, saves, restores and work in the background.
 
-use std::ops::Range;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{io, mem};
 
 use super::cache::Cache;
-use super::checked::{Checked, Step, Totals};
+use super::checked::{Checked, Step};
+use super::committed::Committed;
 use super::engine::call;
 use super::head::{self, Head};
-use super::overlay::{Overlay, after};
+use super::overlay::Overlay;
 use super::table::is_group;
 use super::{Batch, Engine, MemoryEngine, Row, Rows};
 use crate::error::is_full;
@@ -18,62 +18,16 @@ use crate::sync::lock;
 /// Changes of this size make a batch.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// The pause after each [`Step`], which limits the work in the background to 10 MiB or 10,240 rows a second.
+/// The pause after each [`Step`] of a pass through all rows, which limits the pass to 10 MiB or 10,240 rows a second.
 const STEP_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after each step of a deletion. It is short, because the pass waits for the end of the deletion.
+const DELETION_PAUSE: Duration = Duration::from_millis(10);
 /// The pause after a pass through all rows.
 const PASS_PAUSE: Duration = Duration::from_secs(10);
 
 pub(super) struct Opened {
     pub(super) rows: Rows,
     pub(super) committed: Arc<Mutex<Committed>>,
-    /// The keys of the other generation that may still exist.
-    garbage: Range<Vec<u8>>,
-}
-
-/// The content of the engine. Its lock keeps a new view from seeing half of a batch.
-pub(super) struct Committed {
-    engine: Arc<dyn Engine>,
-    head: Head,
-    cache: Arc<Mutex<Cache>>,
-    /// The view that all queries share until the next batch.
-    latest: Option<Arc<Rows>>,
-    /// The views that read the engine itself, because it has no snapshots.
-    unprotected: Vec<Weak<Rows>>,
-}
-
-impl Committed {
-    pub(super) fn latest(&mut self) -> io::Result<Arc<Rows>> {
-        let view = self.latest.take();
-        let view = view.map_or_else(|| self.freeze(Batch::new(), self.head.totals), Ok)?;
-        Ok(Arc::clone(self.latest.insert(view)))
-    }
-
-    fn freeze(&mut self, changes: Batch, totals: Totals) -> io::Result<Arc<Rows>> {
-        let cache = Arc::clone(&self.cache);
-        let view = |base| Arc::new(Rows { checked: Checked::new(base, changes, totals, cache) });
-        if let Some(snapshot) = call(|| self.engine.snapshot())? {
-            return Ok(view(snapshot.into()));
-        }
-        let view = view(self.engine.clone());
-        self.unprotected.push(Arc::downgrade(&view));
-        Ok(view)
-    }
-
-    /// Writes `batch` together with `head`.
-    fn write(&mut self, batch: &mut Batch, mut head: Head) -> io::Result<()> {
-        self.latest = None;
-        self.unprotected.retain(|view| view.strong_count() > 0);
-        for view in self.unprotected.iter().filter_map(Weak::upgrade) {
-            let is_in_use = |_: &_| Arc::strong_count(&view) > 1;
-            for (key, _) in batch.range(view.checked.totals.keys()).take_while(is_in_use) {
-                view.checked.entries.preserve(key)?;
-            }
-        }
-        head.seal(batch)?;
-        call(|| self.engine.write(batch))?;
-        self.head = head;
-        Ok(())
-    }
 }
 
 impl Opened {
@@ -97,9 +51,7 @@ impl Opened {
         let cache = Arc::new(Mutex::new(Cache::new(cached_rows_max)));
         let checked = Checked::new(engine.clone(), Batch::new(), head.totals, Arc::clone(&cache));
         let rows = Rows { checked };
-        let committed = Committed { engine, head, cache, latest: None, unprotected: Vec::new() };
-        let garbage = head.totals.of_other_generation().keys();
-        Opened { rows, committed: Arc::new(Mutex::new(committed)), garbage }
+        Opened { rows, committed: Arc::new(Mutex::new(Committed::new(engine, head, cache))) }
     }
 
     pub(super) fn has_full_batch(&self) -> bool {
@@ -128,33 +80,19 @@ impl Opened {
     fn write_changes(&mut self, bookmark: impl FnOnce(&mut Head, &mut Batch)) -> io::Result<()> {
         let checked = &mut self.rows.checked;
         let mut batch = lock(&checked.entries.changes);
-        let mut committed = lock(&self.committed);
-        let mut head = committed.head;
-        let earlier = mem::replace(&mut head.totals, checked.totals);
-        bookmark(&mut head, &mut batch);
-        committed.write(&mut batch, head).inspect_err(|_| head::keep_only_rows(&mut batch))?;
+        let written = lock(&self.committed).write(&mut batch, |head, batch| {
+            head.totals = checked.totals;
+            bookmark(head, batch);
+        });
+        written.inspect_err(|_| head::keep_only_rows(&mut batch))?;
         batch.clear();
         checked.changed_bytes = 0;
-        if !earlier.is_of_generation(head.totals) {
-            self.garbage = earlier.keys();
-        }
         Ok(())
-    }
-
-    /// Writes a batch to the other generation. The committed rows and the bookmark stay as they are.
-    fn write_beside(&self, mut batch: Batch) -> io::Result<()> {
-        let mut committed = lock(&self.committed);
-        let head = committed.head;
-        committed.write(&mut batch, head)
     }
 
     fn sync(&self) -> io::Result<()> {
         let engine = Arc::clone(&lock(&self.committed).engine);
         call(|| engine.sync())
-    }
-
-    fn engine(&self) -> Overlay {
-        Overlay::new(lock(&self.committed).engine.clone(), Batch::new())
     }
 
     /// Replaces all rows, as an uncommitted change. Their keys must ascend.
@@ -164,10 +102,8 @@ impl Opened {
     ) -> io::Result<()> {
         let totals = lock(&self.committed).head.totals.of_other_generation();
         tracing::info!("replacing all rows");
-        self.garbage = totals.keys();
-        while !self.garbage.is_empty() {
-            self.delete_garbage()?;
-        }
+        lock(&self.committed).garbage.push(totals.keys());
+        while lock(&self.committed).delete_garbage()? {}
         self.rows.checked.clear(totals);
         let mut previous = None;
         for row in rows {
@@ -181,7 +117,9 @@ impl Opened {
             }
             previous = Some(key);
             if self.has_full_batch() {
-                self.write_beside(mem::take(&mut lock(&self.rows.checked.entries.changes)))?;
+                // The head keeps the earlier rows and their bookmark until the next save.
+                let mut batch = mem::take(&mut *lock(&self.rows.checked.entries.changes));
+                lock(&self.committed).write(&mut batch, |_, _| {})?;
                 self.rows.checked.changed_bytes = 0;
                 // Otherwise an engine may take batches faster than its disk does, and pile them up in memory.
                 self.sync()?;
@@ -191,35 +129,20 @@ impl Opened {
         Ok(())
     }
 
+    pub(super) fn verify(&self) -> io::Result<()> {
+        lock(&self.committed).verify_garbage()?;
+        self.rows.checked.verify()
+    }
+
     /// Does one step of the work in the background, and returns the pause until the next one.
     pub(super) fn scrub(&mut self) -> io::Result<Duration> {
-        if !self.garbage.is_empty() {
-            match self.delete_garbage() {
-                Err(error) if is_full(&error) => {}
-                deleted => return deleted.map(|()| STEP_PAUSE),
-            }
+        match lock(&self.committed).delete_garbage() {
+            Ok(true) => return Ok(DELETION_PAUSE),
+            Err(error) if !is_full(&error) => return Err(error),
+            Ok(false) | Err(_) => {}
         }
         let has_ended = self.rows.checked.scrub(Step::FULL)?;
         Ok(if has_ended { PASS_PAUSE } else { STEP_PAUSE })
-    }
-
-    fn delete_garbage(&mut self) -> io::Result<()> {
-        let engine = self.engine();
-        let mut scan = engine.scan(self.garbage.clone());
-        let mut step = Step::FULL;
-        let mut batch = Batch::new();
-        let rest = loop {
-            let Some(row) = scan.next()? else { break self.garbage.end.clone() };
-            batch.insert(row.0.clone(), None);
-            if step.ends_with(&row) {
-                break after(&row.0);
-            }
-        };
-        if !batch.is_empty() {
-            self.write_beside(batch)?;
-        }
-        self.garbage.start = rest;
-        Ok(())
     }
 }
 

@@ -7,7 +7,6 @@ use std::{fmt, io, iter};
 
 use raft_core::LogIndex;
 
-use super::engine::call;
 use super::image::{self, Image};
 use super::opened::Opened;
 use super::table::or_stop;
@@ -125,7 +124,7 @@ impl<M: RowMachine> Database<M::Query, M::Answer> for RowStore<M> {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
         self.opened = Opened::in_memory();
         let Some(folder) = folder else { return Ok(Vec::new()) };
-        let (opened, bookmark) = Opened::new(call(|| (self.open)(folder))?, self.cached_rows_max)?;
+        let (opened, bookmark) = Opened::new((self.open)(folder)?, self.cached_rows_max)?;
         self.opened = opened;
         Ok(bookmark)
     }
@@ -139,7 +138,7 @@ impl<M: RowMachine> Database<M::Query, M::Answer> for RowStore<M> {
     }
 
     fn verify(&mut self) -> io::Result<()> {
-        self.opened.rows.checked.verify()
+        self.opened.verify()
     }
 
     fn scrub(&mut self) -> io::Result<Option<Duration>> {

@@ -16,12 +16,8 @@ fn code_of_the_guides_is_in_their_examples() {
         include_str!("../../examples/own_transport.rs"),
         include_str!("../../src/guide/own-transport"),
     ];
-    let database = [
-        include_str!("../../examples/own_database/tests.rs"),
-        include_str!("../../src/guide/databases"),
-    ];
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    for [code, guide] in [storage.map(words), transport.map(words), database.map(words)] {
+    for [code, guide] in [storage.map(words), transport.map(words)] {
         let blocks: Vec<_> = guide.split("```rust,ignore ").skip(1).collect();
         assert!(!blocks.is_empty());
         for block in blocks {

@@ -13,11 +13,13 @@ use raft_rsm::rows::RowStore;
 use raft_rsm::{Client, Cluster, ConnectOptions};
 use test_support::{ServiceCluster, TIME_LIMIT};
 
+use crate::engine::Fjall;
+
 type Store = RowStore<table::Table>;
 
 #[test]
 fn engine_passes_the_conformance_test() {
-    raft_rsm::testing::check_engine(tempfile::tempdir().unwrap().path(), engine::Fjall::open);
+    raft_rsm::testing::check_engine(tempfile::tempdir().unwrap().path(), Fjall::open);
 }
 
 /// Starts three nodes with the default options.
