@@ -45,6 +45,9 @@ use crate::Context;
 /// folder under hidden names until the new database has caught up, if the disk has room. Without a source, the node
 /// moves and deletes nothing. It then starts if it can read the whole database.
 ///
+/// A panic without a kind is not recorded if the database [marks its failures](Database::marks_failures) and has a
+/// [`Database::scrub`].
+///
 /// [`StateMachine::database`]: crate::StateMachine::database
 /// [`StateMachine::query`]: crate::StateMachine::query
 /// [`StateMachine::restore`]: crate::StateMachine::restore
@@ -67,7 +70,8 @@ pub trait Database<Query, Answer> {
     /// # Errors
     /// An error or a panic makes the node [rebuild the database](Database#failures). Unless the kind is
     /// `InvalidData`, the node first makes sure that no file is locked, and that this method opens an empty folder.
-    /// It also rebuilds the database after two starts in a row whose process has ended during this call.
+    /// It also rebuilds the database after two starts in a row whose process has ended during this call, if these
+    /// have not changed the size of the files.
     /// To refuse the start and keep the files, as for a newer format, use [`io::ErrorKind::Unsupported`].
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
 

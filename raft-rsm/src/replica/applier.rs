@@ -318,7 +318,7 @@ impl Applier {
 /// happened. The panic then continues, so that the runtime reports it too.
 fn report_panic(queue: &Queue, place: &str, panic: Panic) -> ! {
     let problem = format!("it panicked{place}: {}", message_of(&panic));
-    let problem = queue.record(failure::evidence_of(&panic), problem);
+    let problem = queue.record_panic(&panic, problem);
     queue.report(Report::Stop(StopReason::Machine { problem }));
     resume_unwind(panic)
 }

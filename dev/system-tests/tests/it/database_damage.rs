@@ -119,7 +119,8 @@ impl Database<(), u64> for Flawed {
     }
 
     fn scrub(&mut self) -> io::Result<Option<Duration>> {
-        self.flaw.pass("scrub").map(|()| Some(Duration::from_millis(20)))
+        let has_scrub = !self.flaw.1.lock().unwrap().contains("idle");
+        self.flaw.pass("scrub").map(|()| has_scrub.then_some(Duration::from_millis(20)))
     }
 
     fn marks_failures(&self) -> bool {
@@ -224,7 +225,9 @@ fn damage_that_a_query_meets_is_rebuilt(kind: Kind) {
 
 #[test]
 fn panic_that_ends_only_its_query_makes_the_next_start_check() {
-    let (mut site, _) = found(Kind::Files, 3, true);
+    let (mut site, bug) = found(Kind::Files, 3, true);
+    *bug.lock().unwrap() = "idle";
+    site.restart(3);
     fs::write(state_file(&site, 3, FLAW), "query view").unwrap();
     query_fails(&site, 3);
     site.restart(3);
@@ -233,7 +236,8 @@ fn panic_that_ends_only_its_query_makes_the_next_start_check() {
 
 #[test]
 fn damage_that_only_a_write_meets_is_rebuilt() {
-    let (mut site, _) = found(Kind::Files, 3, true);
+    let (mut site, bug) = found(Kind::Files, 3, true);
+    *bug.lock().unwrap() = "idle";
     site.stop(3);
     site.propose_at(1, &1);
     fs::write(state_file(&site, 3, FLAW), "commit").unwrap();
@@ -262,12 +266,13 @@ fn database_is_rebuilt_after_two_opens_that_never_returned() {
     let (mut site, _) = with_whole_log(Kind::Files);
     let flaw = state_file(&site, 1, FLAW);
     fs::write(&flaw, "").unwrap();
-    for attempts in 1..=2 {
-        fs::write(state_file(&site, 1, ".opening"), vec![0; attempts]).unwrap();
+    for (attempts, growth) in [(1, 0), (2, 1), (2, 0)] {
+        let size = fs::metadata(state_file(&site, 1, SUM_FILE)).unwrap().len() - growth;
+        fs::write(state_file(&site, 1, ".opening"), size.to_le_bytes().repeat(attempts)).unwrap();
         site.start(1);
         wait_for_sum(&site, 1);
         site.stop(1);
-        assert_eq!(flaw.exists(), attempts == 1);
+        assert_eq!(flaw.exists(), (attempts, growth) != (2, 0));
     }
 }
 

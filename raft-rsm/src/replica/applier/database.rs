@@ -12,6 +12,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::channel::oneshot;
@@ -285,6 +286,9 @@ impl Applier {
             };
             Err(StopReason::Machine { problem: self.shared.queue.record(Some(evidence), problem) })
         })?;
+        if let Some(flag) = self.shared.queue.finds_own_damage() {
+            flag.store(pause.is_some() && self.machine.marks_failures(), Ordering::Relaxed);
+        }
         self.shared.queue.report(Report::Scrubbed(pause));
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::Queue;
 use crate::SnapshotView;
@@ -20,6 +21,13 @@ pub(super) fn evidence_of(panic: &Panic) -> Option<Evidence> {
 }
 
 impl Queue {
+    /// Like [`Queue::record`], for a panic. A bug in a query must not make each start read a large database.
+    pub(super) fn record_panic(&self, panic: &Panic, problem: String) -> String {
+        let is_bug = !panic.is::<io::Error>()
+            && self.finds_own_damage().is_some_and(|flag| flag.load(Ordering::Relaxed));
+        self.record(evidence_of(panic).filter(|_| !is_bug), problem)
+    }
+
     /// Records a failure of the database. Returns `problem`, with the remedy if there is one.
     #[cold]
     pub(super) fn record(&self, evidence: Option<Evidence>, problem: String) -> String {

@@ -69,7 +69,7 @@ fn fail(queue: &Queue, id: QueryId, panic: Panic, rule: PanicRule) {
         PanicRule::Unmarked => (evidence_of(&panic) != Some(Evidence::Proof), true),
     };
     if !stops {
-        queue.record(evidence_of(&panic), describe("a query", &panic));
+        queue.record_panic(&panic, describe("a query", &panic));
     }
     if is_final {
         queue.answer(Answer::Query(id, Err(describe("the query", &panic))), true);

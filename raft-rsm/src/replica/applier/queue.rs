@@ -199,6 +199,8 @@ struct OfDatabase {
     latest_commit: LatestCommit,
     /// `None` if the node has no data directory.
     folder: Option<StateFolder>,
+    /// Whether the database marks its failures, and has shown that it looks for damage itself.
+    finds_own_damage: AtomicBool,
 }
 
 #[derive(Default)]
@@ -473,6 +475,10 @@ impl Queue {
     /// Must precede [`Queue::latest_commit`].
     pub(super) fn set_state_folder(&self, folder: Option<StateFolder>) {
         self.database.get_or_init(|| Box::new(OfDatabase { folder, ..OfDatabase::default() }));
+    }
+
+    pub(super) fn finds_own_damage(&self) -> Option<&AtomicBool> {
+        Some(&self.database.get()?.finds_own_damage)
     }
 
     pub(super) fn state_folder(&self) -> Option<&StateFolder> {

@@ -37,9 +37,13 @@ pub(super) fn open_checked(
     let Ok(Some(bookmark)) = Bookmark::decode(&saved, machine.version()) else { return Ok(saved) };
     let path = folder.path.display();
     tracing::warn!(%path, bytes = folder.len_bytes(), %cause, "reading the whole database to check it");
-    // No read meets the engine's list of free pages, but a save does. Its errors may only mean a full disk.
-    let checked = read_whole(machine, bookmark.header.version)
-        .and_then(|()| as_error("`Database::save`", || Ok(machine.save_with_bookmark(&saved))));
+    // No read meets the engine's list of free pages, but a save does. An error without a proof may only mean a full disk.
+    let checked = read_whole(machine, bookmark.header.version).and_then(|()| {
+        as_error("`Database::save`", || match machine.save_with_bookmark(&saved) {
+            Err(error) if Evidence::of(&error) == Some(Evidence::Proof) => Err(error),
+            save => Ok(save),
+        })
+    });
     let error = match checked {
         Ok(save) => {
             tracing::info!(%path, "the database has passed the check");

@@ -25,10 +25,11 @@ const OLD: &str = ".old";
 /// An empty folder that shows whether the engine can open any database.
 const TRIAL: &str = ".trial";
 
-/// Exists while the engine opens the database. Its length is the number of attempts that have not returned.
+/// Exists while the engine opens the database. It has the size of the files (u64 LE) before each attempt that has not
+/// returned. An attempt that has changed the size does not count, because it may be a long conversion.
 const OPENING: &str = ".opening";
 /// An engine can hang or abort on damaged files. But a single such attempt may have been ended by the operator.
-const LOST_OPENS_MAX: u64 = 2;
+const LOST_OPENS_MAX: usize = 2;
 
 const CAUSE_BYTES_MAX: u64 = 4096;
 
@@ -127,15 +128,20 @@ impl StateFolder {
     /// Calls `open`, and leaves a record if that never returns. A node must start even if it cannot write the record.
     pub(crate) fn count_open<T>(&self, open: impl FnOnce() -> T) -> T {
         let path = self.path.join(OPENING);
-        let attempts = self.lost_opens().saturating_add(1);
-        let _ = create_empty(&*self.fs, &path).and_then(|file| file.set_len(attempts));
+        let attempts =
+            self.len_bytes().to_le_bytes().repeat(LOST_OPENS_MAX.min(self.lost_opens() + 1));
+        let _ = create_empty(&*self.fs, &path).and_then(|file| file.write_at(&attempts, 0));
         let opened = open();
         let _ = self.fs.remove(&path);
         opened
     }
 
-    fn lost_opens(&self) -> u64 {
-        self.fs.len_bytes(&self.path.join(OPENING)).unwrap_or(0)
+    fn lost_opens(&self) -> usize {
+        let Ok(sizes) = read_file(&*self.fs, &self.path.join(OPENING), CAUSE_BYTES_MAX) else {
+            return 0;
+        };
+        let now = self.len_bytes().to_le_bytes();
+        sizes.as_chunks().0.iter().filter(|size| **size == now).count()
     }
 
     pub(crate) fn remove_records(&self) -> Result<(), StorageError> {
