@@ -40,6 +40,10 @@ pub(crate) struct Options {
     /// Whether each client writes in a session. The nodes then recognize a resent write. A write's outcome is
     /// therefore unknown only if the deadline passes or the session expires.
     pub(crate) sessions: bool,
+    /// Whether all clients share one connection to each node.
+    pub(crate) shared: bool,
+    /// Whether all clients share one ordered session and its connections.
+    pub(crate) ordered: bool,
     /// Whether the keys stay in the store after the run.
     pub(crate) keep: bool,
     /// The seed of all random choices. It is part of the key names, so runs with different seeds
@@ -126,12 +130,16 @@ pub(crate) async fn run(
         ended: AtomicBool::new(false),
         progress,
     };
+    let new_client = || connect(&options.cluster, with_deadline(options.deadline));
+    let shared_client = options.shared.then(new_client).transpose()?;
+    let client = || shared_client.clone().map_or_else(new_client, Ok);
+    let ordered = options.ordered.then(client).transpose()?.map(Clerk::in_ordered_session);
     let clients = (0..options.clients)
         .map(|number| {
-            let client = connect(&options.cluster, with_deadline(options.deadline))?;
-            let clerk = match options.sessions {
-                true => Clerk::in_session(client),
-                false => Clerk::new(client),
+            let clerk = match &ordered {
+                Some(clerk) => clerk.clone(),
+                None if options.sessions => Clerk::in_session(client()?),
+                None => Clerk::new(client()?),
             };
             Ok(OneClient::new(number, clerk, &shared).run())
         })

@@ -55,6 +55,12 @@ impl Clerk {
         Clerk { client, session }
     }
 
+    /// Like [`Clerk::in_session`], but the writes take effect in the order in which their futures are first polled.
+    pub(crate) fn in_ordered_session(client: Client<Store>) -> Clerk {
+        let session = Some(client.session().ordered());
+        Clerk { client, session }
+    }
+
     /// Returns the client that sends the requests.
     #[must_use]
     pub fn client(&self) -> &Client<Store> {

@@ -22,8 +22,9 @@ Examples:
   kv-example bench --cluster $CLUSTER
   kv-example bench --cluster $CLUSTER --clients 64 --values 1024 --reads 90 --seconds 60
   kv-example bench --cluster $CLUSTER --sessions --history run.jsonl --json
+  kv-example bench --cluster $CLUSTER --ordered --clients 2048 --reads 0 --keys 200000
 
-Each client has its own connection to each node, and one request in flight. Reads are linearizable. A write expects the \
+By default, each client has its own connection to each node. It has one request in flight. Reads are linearizable. A write expects the \
 highest version that any client has seen, so it sometimes collides with another write and changes nothing (`conflict`). \
 `maybe` counts the writes whose outcome is unknown, and `no` the requests that definitely had no effect. The keys start \
 with bench/ and a number that is new for each run. They are deleted at the end.
@@ -54,6 +55,12 @@ pub(super) struct BenchArgs {
     /// Give each client a session, so that every write takes effect exactly once
     #[arg(long)]
     sessions: bool,
+    /// Let all clients share one connection to each node
+    #[arg(long)]
+    shared: bool,
+    /// Let all clients share one ordered session, like one caller that keeps so many writes in flight
+    #[arg(long, conflicts_with = "sessions")]
+    ordered: bool,
     /// Record every call and answer in this file as JSON lines: see kv-example/docs/history.md
     #[arg(long, value_name = "FILE", value_parser = file_path())]
     history: Option<PathBuf>,
@@ -93,6 +100,8 @@ pub(super) async fn bench(args: BenchArgs) -> Result<(), Failure> {
         seconds,
         keys,
         sessions,
+        shared,
+        ordered,
         history,
         keep,
         json,
@@ -107,6 +116,8 @@ pub(super) async fn bench(args: BenchArgs) -> Result<(), Failure> {
         duration: seconds,
         deadline: timeout,
         sessions,
+        shared,
+        ordered,
         keep,
         seed: TokioRuntime::current().map_err(Failure::environment)?.random(),
     };
@@ -182,6 +193,8 @@ fn as_json(options: &bench::Options, report: &Report) -> Value {
     json!({
         "clients": options.clients,
         "sessions": options.sessions,
+        "shared": options.shared,
+        "ordered": options.ordered,
         "value_bytes": options.value_bytes,
         "reads_percent": options.reads_percent,
         "keys": options.keys,
