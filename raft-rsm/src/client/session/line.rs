@@ -51,6 +51,8 @@ pub(super) struct Line {
     abandoned_bytes: usize,
     /// Whether the queue takes nothing but a close.
     is_overrun: bool,
+    /// Whether no further call can come.
+    pub(super) has_no_handle: bool,
     /// `None` while a task runs.
     pub(super) progress: Option<Progress>,
     /// Wakes a task that waits for calls.
@@ -107,6 +109,19 @@ impl Line {
                 Work::Close | Work::Fail => 0,
             };
         self.abandoned_bytes += call.abandoned_bytes;
+    }
+}
+
+/// The clones of an ordered session share this value. Its end lets the task end at once.
+pub(super) struct Handles(pub(super) Arc<Commands>);
+
+impl Drop for Handles {
+    fn drop(&mut self) {
+        let mut line = lock(&self.0.line);
+        line.has_no_handle = true;
+        let waker = line.waker.take();
+        drop(line);
+        waker.into_iter().for_each(Waker::wake);
     }
 }
 
