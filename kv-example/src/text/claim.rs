@@ -89,6 +89,10 @@ impl<'a> Claim<'a> {
     pub(super) async fn release(self) {
         let _ =
             self.write(vec![Write::Delete { key: OWNER_KEY.to_owned() }], Place::Manifest).await;
+        self.close().await;
+    }
+
+    pub(super) async fn close(self) {
         let _ = self.session.close().await;
     }
 }

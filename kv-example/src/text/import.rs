@@ -235,6 +235,9 @@ impl Import<'_> {
             claim.release().await;
             return outcome.and_then(|imported| cleaned.map(|()| imported));
         }
+        if matches!(outcome, Err(ImportError::Contended { .. })) {
+            claim.close().await;
+        }
         outcome
     }
 

@@ -1,7 +1,7 @@
 //! The queue of an ordered session, in which the calls wait for the session's task (`ordered.rs`).
 //!
-//! A call takes its place at once, so it cannot wait for room. Instead its future stays pending, and the caller's own
-//! limit on futures bounds the queue. Only the calls whose futures were dropped need a limit here.
+//! A call takes its place at once, so it cannot wait for room. A caller limits its own futures, or waits for room before
+//! the call. Only the calls whose futures were dropped have a hard limit.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,6 +20,8 @@ use crate::sync::lock;
 
 /// The most memory for queued calls whose futures were dropped.
 const ABANDONED_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The queue has no room with this much memory, which is enough for two rounds.
+const FULL_BYTES: usize = 2 * 1024 * 1024;
 /// The memory of a call, without its command or query.
 const CALL_BYTES: usize = 256;
 
@@ -30,8 +32,21 @@ pub(super) enum Work {
     Command(SessionCommand),
     Query(Bytes),
     Close,
+    /// Ends when all earlier calls have left the queue.
+    Ready,
     /// A call was refused here, so no later one may take effect.
     Fail,
+}
+
+impl Work {
+    fn memory_bytes(&self) -> usize {
+        CALL_BYTES
+            + match self {
+                Work::Command(command) => command.len_bytes(),
+                Work::Query(request) => request.len(),
+                Work::Close | Work::Ready | Work::Fail => 0,
+            }
+    }
 }
 
 pub(super) type Caller = oneshot::Sender<Result<Bytes, ClientError>>;
@@ -48,6 +63,7 @@ pub(super) struct Line {
     waiting: VecDeque<Queued>,
     /// The number of calls that have left `waiting`.
     taken: u64,
+    bytes: usize,
     abandoned_bytes: usize,
     /// Whether the queue takes nothing but a close.
     is_overrun: bool,
@@ -68,10 +84,15 @@ impl Line {
         self.waiting.is_empty()
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= FULL_BYTES
+    }
+
     pub(super) fn pop_if(&mut self, wants: impl FnOnce(&Work) -> bool) -> Option<(Work, Caller)> {
         let Queued { work, caller, abandoned_bytes } =
             self.waiting.pop_front_if(|call| wants(&call.work))?;
         self.taken += 1;
+        self.bytes -= work.memory_bytes();
         self.abandoned_bytes -= abandoned_bytes;
         Some((work, caller))
     }
@@ -92,22 +113,22 @@ impl Line {
             // The caller probably drops this error too.
             tracing::warn!("{OVERRUN}");
             self.is_overrun = true;
-            self.waiting.push_back(Queued { work: Work::Fail, caller, abandoned_bytes: 0 });
+            self.append(Work::Fail, caller);
             return Err(overrun());
         }
-        self.waiting.push_back(Queued { work, caller, abandoned_bytes: 0 });
+        self.append(work, caller);
         Ok(number)
+    }
+
+    fn append(&mut self, work: Work, caller: Caller) {
+        self.bytes += work.memory_bytes();
+        self.waiting.push_back(Queued { work, caller, abandoned_bytes: 0 });
     }
 
     fn abandon(&mut self, number: u64) {
         let at = number.checked_sub(self.taken).and_then(|at| usize::try_from(at).ok());
         let Some(call) = at.and_then(|at| self.waiting.get_mut(at)) else { return };
-        call.abandoned_bytes = CALL_BYTES
-            + match &call.work {
-                Work::Command(command) => command.len_bytes(),
-                Work::Query(request) => request.len(),
-                Work::Close | Work::Fail => 0,
-            };
+        call.abandoned_bytes = call.work.memory_bytes();
         self.abandoned_bytes += call.abandoned_bytes;
     }
 }

@@ -245,6 +245,23 @@ fn too_many_dropped_futures_fail_the_session() {
     assert_eq!(cluster.block_on(session.propose(&Command::Inc)), Ok(2));
 }
 
+#[test]
+fn caller_that_waits_for_room_may_drop_all_futures() {
+    let cluster = MemoryCluster::with(1, simulated_clock(), |options| {
+        options.core.limits.command_bytes_max = 1000;
+    });
+    let session = cluster.client().session().ordered();
+    let large = pad(1 << 20);
+    let last = cluster.block_on(async {
+        for _ in 0..70 {
+            session.ready().await;
+            drop(session.propose(&large));
+        }
+        session.propose(&Command::Inc).await
+    });
+    assert_eq!(last, Ok(1));
+}
+
 fn stopped_node_ends_all_calls(runtime: On) {
     let mut cluster = start(runtime, slow_to_elect);
     let home = cluster.others(cluster.leader())[0];
