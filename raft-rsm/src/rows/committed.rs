@@ -1,8 +1,8 @@
 //! The content of an engine: writes its batches, hands out frozen rows, and deletes the keys that are out of use.
 
-use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
+use std::{io, mem};
 
 use super::cache::Cache;
 use super::checked::{Checked, Step, Totals};
@@ -10,6 +10,9 @@ use super::engine::call;
 use super::head::Head;
 use super::overlay::{Overlay, SPILLED, Slot, after};
 use super::{Batch, Engine, Rows};
+
+/// Changes of this size make a batch.
+pub(super) const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// A lock around this type keeps a new view from seeing half of a batch.
 pub(super) struct Committed {
@@ -27,7 +30,7 @@ pub(super) struct Committed {
 impl Committed {
     pub(super) fn new(engine: Arc<dyn Engine>, head: Head, cache: Arc<Mutex<Cache>>) -> Committed {
         let spilled = vec![SPILLED.start]..vec![SPILLED.end];
-        let garbage = vec![head.totals.of_other_generation().keys(), spilled];
+        let garbage = vec![spilled, head.totals.of_other_generation().keys()];
         Committed { engine, head, cache, latest: None, unprotected: Vec::new(), garbage }
     }
 
@@ -78,15 +81,21 @@ impl Committed {
         for at in 0..self.unprotected.len() {
             let Some(view) = self.unprotected[at].0.upgrade() else { continue };
             let entries = &view.checked.entries;
-            if entries.wants_slot()
-                && let Some(slot) = self.free_slot()
-            {
-                self.unprotected[at].1 = Some(*entries.slot.get_or_init(|| slot));
-            }
             let mut spilled = Batch::new();
+            let mut spilled_bytes = 0;
             let is_in_use = |_: &_| Arc::strong_count(&view) > 1;
             for (key, _) in batch.range(view.checked.totals.keys()).take_while(is_in_use) {
-                entries.preserve(key, &mut spilled)?;
+                if entries.wants_slot()
+                    && let Some(slot) = self.free_slot()
+                {
+                    self.unprotected[at].1 = Some(*entries.slot.get_or_init(|| slot));
+                }
+                spilled_bytes += entries.preserve(key, &mut spilled)?;
+                // A short batch can delete many long rows.
+                if spilled_bytes >= BATCH_BYTES {
+                    self.seal_and_write(&mut mem::take(&mut spilled), self.head)?;
+                    spilled_bytes = 0;
+                }
             }
             if !spilled.is_empty() {
                 self.seal_and_write(&mut spilled, self.head)?;

@@ -6,7 +6,7 @@ use std::{io, mem};
 
 use super::cache::Cache;
 use super::checked::{Checked, Step};
-use super::committed::Committed;
+use super::committed::{BATCH_BYTES, Committed};
 use super::engine::call;
 use super::head::{self, Head};
 use super::overlay::Overlay;
@@ -14,9 +14,6 @@ use super::table::is_group;
 use super::{Batch, Engine, MemoryEngine, Row, Rows};
 use crate::error::is_full;
 use crate::sync::lock;
-
-/// Changes of this size make a batch.
-const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// The pause after each [`Step`] of a pass through all rows, which limits the pass to 10 MiB or 10,240 rows a second.
 const STEP_PAUSE: Duration = Duration::from_millis(100);

@@ -89,21 +89,25 @@ impl Overlay {
             && self.slot.get().is_none()
     }
 
-    /// Keeps the current value of `key`, which a batch is about to change. The caller writes `spilled` first.
-    pub(super) fn preserve(&self, key: &[u8], spilled: &mut Batch) -> io::Result<()> {
+    /// Keeps the current value of `key`, which a batch is about to change. Returns how many bytes it has added to
+    /// `spilled`, which the caller must write first.
+    pub(super) fn preserve(&self, key: &[u8], spilled: &mut Batch) -> io::Result<usize> {
         let is_in_memory = lock(&self.changes).contains_key(key);
         if is_in_memory || self.spilled(key)?.is_some() {
-            return Ok(());
+            return Ok(0);
         }
         let value = call(|| self.base.get(key))?;
-        if let Some(slot) = self.slot.get() {
-            spilled.insert(slot.key(key), Some(value.map_or_else(Vec::new, |it| after(&it))));
-        } else {
-            let bytes = ENTRY_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
+        let bytes = ENTRY_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
+        let Some(slot) = self.slot.get() else {
             self.preserved_bytes.fetch_add(bytes, Ordering::Relaxed);
             lock(&self.changes).insert(key.to_vec(), value);
-        }
-        Ok(())
+            return Ok(0);
+        };
+        spilled.insert(
+            slot.key(key),
+            Some(value.map_or_else(Vec::new, |it| [&it[..], &[0]].concat())),
+        );
+        Ok(bytes)
     }
 }
 
