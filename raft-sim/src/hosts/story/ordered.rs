@@ -12,9 +12,9 @@ use crate::workload::ordered::OrderedCaller;
 
 const CLIENT: u64 = 12;
 
-/// A command with this bit is longer than the others. Its entry has at least [`LARGE_BYTES`].
+/// A command with this bit is longer than the others, and has at least [`LARGE_BYTES`].
 const LARGE: u64 = 1 << 62;
-const LARGE_BYTES: usize = 41;
+const LARGE_BYTES: usize = 8;
 
 fn draw(seed: u64) -> Option<Random> {
     let mut random = Random::new(seed).fork("uses ordered sessions");
