@@ -100,13 +100,11 @@ impl AnyCluster {
 
     pub(super) fn is_stop_for_damage(&self, id: NodeId, reason: &StopReason) -> bool {
         let has_lost_row = self.nodes().get(&id).is_some_and(|node| node.rot.has_lost_row);
-        let kind = match reason {
-            _ if !self.has_damaged_rows(id) => return false,
-            StopReason::Diverged { .. } if has_lost_row => "stops for the sum of rows",
-            _ if is_damage_of_rows(&reason.to_string()) => "stops for damaged rows",
-            _ => return false,
-        };
-        self.count(kind);
+        let is_for_sum = has_lost_row && matches!(reason, StopReason::Diverged { .. });
+        if !self.has_damaged_rows(id) || !(is_for_sum || is_damage_of_rows(&reason.to_string())) {
+            return false;
+        }
+        self.count(if is_for_sum { "stops for the sum of rows" } else { "stops for damaged rows" });
         true
     }
 

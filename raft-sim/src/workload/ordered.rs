@@ -39,7 +39,8 @@ impl OrderedCaller {
             let dropping = *self.random.choose(&[0.0, 0.0, 0.3, 1.0]);
             let started = Vec::from_iter(self.draw_burst().into_iter().map(|call| {
                 let is_kept = call == Call::Query || !self.random.chance(dropping);
-                (call, Some(make(call)).filter(|_| is_kept))
+                let future = make(call);
+                (call, is_kept.then_some(future))
             }));
             let mut has_failed = false;
             for (call, future) in started {
