@@ -45,7 +45,9 @@ impl Nemesis {
     fn may_damage(&self, id: NodeId) -> Option<Status> {
         let cluster = &self.cluster;
         self.may_wipe(id).filter(|_| !cluster.has_damaged_disk() && !cluster.is_witness(id))?;
-        cluster.status(id).filter(|it| it.running && it.configuration.contains(id))
+        let members = self.committed()?;
+        // A removed node has no source for a rebuild, and may not know of its removal.
+        cluster.status(id).filter(|it| it.running && members.contains(id))
     }
 
     async fn damage_engine(&self, before: Status, random: &mut Random, until: Duration) {

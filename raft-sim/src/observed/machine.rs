@@ -201,6 +201,13 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
         self.write_folder(bookmark, true)
     }
 
+    fn verify(&mut self) -> io::Result<()> {
+        match self.rows_mut() {
+            Some(rows) => rows.inner.verify(),
+            None => self.machine().database().map_or(Ok(()), |own| own.verify()),
+        }
+    }
+
     fn scrub(&mut self) -> io::Result<Option<Duration>> {
         let Some(rows) = self.rows_mut() else {
             return self.machine().database().map_or(Ok(None), |own| own.scrub());
