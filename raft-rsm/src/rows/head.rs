@@ -27,6 +27,8 @@ const BATCHES: [u8; 2] = [0, 2];
 /// The keys of the rows begin here.
 const END: [u8; 1] = [1];
 
+const LOST_BATCH: &str = "the record of one of its latest batches is lost";
+
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) totals: Totals,
@@ -86,11 +88,11 @@ impl Head {
         while let Some((key, number)) = records.next()? {
             let number = number.try_into().map_or(0, u64::from_le_bytes);
             if !recent.contains(&number) || key != batch_key(number) {
-                return Err(damaged("it has lost a batch, and kept later ones"));
+                return Err(damaged(LOST_BATCH));
             }
             missing -= 1;
         }
-        if missing == 0 { Ok(()) } else { Err(damaged("it has lost a batch, and kept later ones")) }
+        if missing == 0 { Ok(()) } else { Err(damaged(LOST_BATCH)) }
     }
 
     /// Adds the deletion of the bookmark to `batch`.

@@ -182,8 +182,8 @@ impl Locked for DataDir {
     fn advice(cause: NoSource, last: EntryId) -> String {
         match cause {
             NoSource::Alone => "no other node is known that could replace the data; list the other \
-                members, or restore a backup, or recover a new cluster from this directory and accept the \
-                loss, unless it has lost a database"
+                members, or restore a backup; if only the log is damaged, you can also recover a new cluster \
+                from this directory, and accept the loss"
                 .to_owned(),
             NoSource::NotFound => format!(
                 "no full voter that answers has entry {} of term {} and knows this node as a member; start \
