@@ -70,6 +70,8 @@ fn sole_voter_replaces_its_damaged_snapshot() {
         client.place(groups[0], &[ONE]).await.unwrap();
         group.propose_once(name.as_bytes(), &String::new()).await.unwrap();
         write(world, groups, 8).await;
+        // The dropped session closes itself with one more entry.
+        world.sleep(SECOND).await;
         let raft = world.host(ONE).unwrap().group::<Count>(groups[0]).unwrap();
         let last = raft.snapshot().await.unwrap();
         world.sleep(5 * SECOND).await;
