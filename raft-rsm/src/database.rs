@@ -139,6 +139,12 @@ pub trait Database<Query, Answer> {
         None
     }
 
+    /// Returns whether the next query goes to the [reader](Database::reader), as by default. Otherwise it runs between
+    /// the commands, which saves a commit and two switches of threads.
+    fn wants_reader(&self) -> bool {
+        true
+    }
+
     /// Returns a checksum of the migration to each [version](crate::StateMachine::version), beginning with the
     /// schema of version 1. A new node takes no part in its cluster while a member has run a migration with
     /// another checksum. The node may call this method before [`Database::open`]. By default, nothing is compared.

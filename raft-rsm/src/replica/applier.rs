@@ -221,6 +221,9 @@ impl Applier {
         for work in work {
             let call = work.call();
             self.begin_work(call);
+            let goes_to_reader = self.has_reader()
+                && matches!(&work, Work::Query(query) if query.is_plain())
+                && self.machine.wants_reader();
             match work {
                 Work::Restore(meta) => self.restore(meta)?,
                 Work::Install(staged, done) => self.install(*staged, done)?,
@@ -235,7 +238,7 @@ impl Applier {
                     self.answer(Answer::Query(query.id, Ok(output)));
                     self.count_item();
                 }
-                Work::Query(query) if self.has_reader() && query.is_plain() => {
+                Work::Query(query) if goes_to_reader => {
                     self.after_commit(Read::Query(query))?;
                     self.end_lap();
                     self.count_overhead();

@@ -193,6 +193,7 @@ pub(crate) trait Machine: Any + Send {
     fn marks_failures(&mut self) -> bool;
     fn uses_read_scopes(&mut self) -> bool;
     fn wants_commit(&mut self) -> bool;
+    fn wants_reader(&mut self) -> bool;
     fn migrations_checksum(&mut self) -> Option<u32>;
     fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String>;
     #[cfg(feature = "hosts")]
@@ -340,6 +341,10 @@ impl<M: StateMachine> Machine for M {
 
     fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String> {
         self.database().map_or(Ok(()), |database| database.try_migrations(context, is_upgrade))
+    }
+
+    fn wants_reader(&mut self) -> bool {
+        self.database().is_some_and(|database| database.wants_reader())
     }
 
     fn wants_commit(&mut self) -> bool {

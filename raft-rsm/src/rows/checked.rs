@@ -13,6 +13,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
@@ -70,6 +71,8 @@ pub(super) struct Checked {
     pub(super) totals: Totals,
     /// About how much memory the uncommitted changes take.
     pub(super) changed_bytes: usize,
+    /// Counts the rows that the machine reads in scans.
+    pub(super) scanned_rows: AtomicU64,
     pass: Pass,
     /// Frozen rows share the machine's cache, which is ahead of them.
     cache: Arc<Mutex<Cache>>,
@@ -88,6 +91,7 @@ impl Checked {
             entries,
             totals,
             changed_bytes: 0,
+            scanned_rows: AtomicU64::new(0),
             pass: Pass::default(),
             cache,
             is_frozen: false,

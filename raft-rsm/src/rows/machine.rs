@@ -30,7 +30,8 @@ pub trait RowMachine: Send + Sync + 'static {
     /// Applies one committed command. Each node must write the same bytes, because the nodes compare their rows.
     fn apply(&self, rows: &mut Rows, context: &Context, command: Self::Command) -> Self::Response;
 
-    /// Answers a query. Queries run in parallel with each other and with commands, and each sees one fixed state.
+    /// Answers a query. Each query sees one fixed state. Once the state is large, or a query has scanned many rows,
+    /// queries run in parallel with each other and with commands.
     fn query(&self, rows: &Rows, query: Self::Query) -> Self::Answer;
 
     /// See [`StateMachine::advance`].

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, io, iter};
 
@@ -15,6 +16,11 @@ use crate::sync::lock;
 use crate::versions::{LIBRARY_WITH_SUM_OF_ROWS, Rules};
 use crate::{Admission, Authorization, Context, Database, Reader, SnapshotView, StateMachine};
 
+/// Passing a short query to a reader would double its cost. So queries run between the commands, until one has scanned
+/// more rows than this, or until the state is so large that a lookup may wait for the disk.
+const SHORT_QUERY_ROWS_MAX: u64 = 256;
+const SMALL_STATE_BYTES_MAX: u64 = 256 * 1024 * 1024;
+
 type Open = dyn Fn(&Path) -> io::Result<Arc<dyn Engine>> + Send;
 
 /// The [`StateMachine`] that runs a [`RowMachine`] on an [`Engine`]. Pass it to a node, and name its type in clients.
@@ -23,6 +29,7 @@ pub struct RowStore<M> {
     open: Box<Open>,
     opened: Opened,
     cached_rows_max: usize,
+    has_long_queries: AtomicBool,
 }
 
 impl<M: RowMachine> RowStore<M> {
@@ -39,6 +46,7 @@ impl<M: RowMachine> RowStore<M> {
             open: Box::new(move |folder| Ok(Arc::new(open(folder)?))),
             opened: Opened::in_memory(),
             cached_rows_max: cache::ROWS_MAX,
+            has_long_queries: AtomicBool::new(false),
         }
     }
 }
@@ -74,7 +82,13 @@ impl<M: RowMachine> StateMachine for RowStore<M> {
     }
 
     fn query_with_time(&self, query: M::Query, time: Duration) -> M::Answer {
-        self.machine.query_with_time(&self.opened.rows, query, time)
+        let rows = &self.opened.rows;
+        let scanned = || rows.checked.scanned_rows.load(Ordering::Relaxed);
+        let before = scanned();
+        let answer = self.machine.query_with_time(rows, query, time);
+        self.has_long_queries
+            .fetch_or(scanned() - before > SHORT_QUERY_ROWS_MAX, Ordering::Relaxed);
+        answer
     }
 
     fn service_name() -> Option<&'static str> {
@@ -157,6 +171,11 @@ impl<M: RowMachine> Database<M::Query, M::Answer> for RowStore<M> {
             let rows = or_stop(rows);
             machine.query_with_time(&rows, query, time)
         }))
+    }
+
+    fn wants_reader(&self) -> bool {
+        self.has_long_queries.load(Ordering::Relaxed)
+            || self.opened.rows.checked.totals.image_bytes > SMALL_STATE_BYTES_MAX
     }
 
     fn share_process(&mut self) {

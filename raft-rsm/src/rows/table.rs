@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
+use std::sync::atomic::Ordering;
 use std::{fmt, io, iter};
 
 use super::checked::Checked;
@@ -83,7 +84,11 @@ impl Rows {
         };
         let is_wanted =
             move |(key, _): &Row| *key >= start && end.as_ref().is_none_or(|end| key < end);
-        iter::from_fn(move || or_stop(scan.next())).flat_map(expand).filter(is_wanted)
+        let next = move || {
+            self.checked.scanned_rows.fetch_add(1, Ordering::Relaxed);
+            or_stop(scan.next())
+        };
+        iter::from_fn(next).flat_map(expand).filter(is_wanted)
     }
 
     fn try_get(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
