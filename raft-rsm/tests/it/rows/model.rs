@@ -198,8 +198,8 @@ fn readers_on_other_threads_see_whole_commits() {
 #[test]
 fn queries_go_to_readers_after_a_long_one() {
     let store = TestEngine::default().fill(&numbered(0..300, b"value"));
-    assert_eq!(store.query_with_time(Query::Prefix(vec![1]), std::time::Duration::ZERO).len(), 44);
+    assert_eq!(store.query_with_time(Query::Prefix(vec![1]), Duration::ZERO).len(), 44);
     assert!(!store.wants_reader());
-    store.query_with_time(ALL, std::time::Duration::ZERO);
+    store.query_with_time(ALL, Duration::ZERO);
     assert!(store.wants_reader());
 }
