@@ -55,7 +55,7 @@ fn sole_voter_returns_from_a_backup_or_a_recovery() {
     site.kill(1);
 
     empty(&site, "node1/log");
-    restart(&site).fails(2, "recover a new cluster from this directory, and accept");
+    restart(&site).fails(2, "recover a new cluster from this directory and accept");
     recover(&site, 1, " --accept-loss");
     serves(&mut site);
 
