@@ -266,7 +266,7 @@ fn wrong_migration_or_foreign_file_prevents_the_start() {
     let own = Connection::open(dir.path().join("state.db")).unwrap();
     own.execute_batch("CREATE TABLE precious (x)").unwrap();
     let error = Machine::<1>::default().open(Some(dir.path())).unwrap_err();
-    assert_eq!(error.kind(), std::io::ErrorKind::Other, "the node must not delete the file");
+    assert_eq!(error.kind(), std::io::ErrorKind::Unsupported, "the node must not delete the file");
 }
 
 /// Defines a machine with these migrations, whose commands and queries are single statements.
