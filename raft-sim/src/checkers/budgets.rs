@@ -9,7 +9,7 @@ use raft_rsm::transport::Packet;
 use raft_rsm::{Consistency, Options};
 
 use super::{Checker, View};
-use crate::event::{CallId, Event, OWN_READ, Operation, ParcelId, RequestKind};
+use crate::event::{CallId, CallOutcome, Event, OWN_READ, Operation, ParcelId, RequestKind};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -189,6 +189,8 @@ struct Causes {
     /// The call ids of all queries, except stale ones. An id stays here after its client has given up,
     /// because the query may still reach a node.
     queries: BTreeSet<CallId>,
+    /// The unanswered commands with a name or a session, each with the node that it has reached.
+    known: BTreeMap<CallId, Option<NodeId>>,
     /// The packets in which followers have asked the leader for a read index.
     sent_on: BTreeSet<ParcelId>,
     /// For each node: the times at which the node received a read, or changed the configuration as leader.
@@ -210,6 +212,18 @@ impl Causes {
                 if *call == OWN_READ || self.queries.contains(call) =>
             {
                 self.reached.entry(*at).or_default().push_back(now);
+            }
+            Event::Asked { call, kind: RequestKind::ProposeKnown { .. }, .. } => {
+                self.known.insert(*call, None);
+            }
+            Event::RequestArrived { call, at } => {
+                self.known.entry(*call).and_modify(|node| *node = Some(*at));
+            }
+            // Before a leader refuses such a command, it looks for an earlier copy, with a linearizable read.
+            Event::CallEnded { call, outcome } => {
+                if let (Some(Some(at)), CallOutcome::Refused) = (self.known.remove(call), outcome) {
+                    self.reached.entry(at).or_default().push_back(now);
+                }
             }
             // A new configuration can cause a heartbeat, by which the leader learns a member's incarnation.
             Event::Configured { node, leads: Some(_), .. } => {
@@ -313,7 +327,6 @@ mod tests {
         assert_caught, check_events, check_timed_events, commits, sent, sent_bytes, started,
     };
     use super::*;
-    use crate::event::CallOutcome;
 
     const BUDGETS: Budgets = Budgets {
         packet_bytes_max: 1000,
