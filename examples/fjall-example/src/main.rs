@@ -49,6 +49,10 @@ enum Command {
     },
 }
 
+/// The allocator of glibc keeps the freed memtables of each thread, and so needs several times the memory.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let store = RowStore::new(Table, |folder| earlier::convert(Fjall::open(folder)?));
     Service::new(Node::new(store)).commands(run).run()
