@@ -1,4 +1,4 @@
-//! What a client inside a node's process needs from that node, beside its connector.
+//! The services that a node gives to a client in its process, beside the connector.
 
 use std::time::Duration;
 

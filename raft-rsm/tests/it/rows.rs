@@ -83,7 +83,7 @@ enum Fault {
 struct TestEngine {
     memory: MemoryEngine,
     has_snapshots: bool,
-    /// What happens to the next write.
+    /// The fault that the next write meets.
     fault: Arc<Mutex<Option<Fault>>>,
     /// All batches so far.
     journal: Arc<Mutex<Vec<Batch>>>,

@@ -33,7 +33,7 @@ const LOST_OPENS_MAX: usize = 2;
 
 const CAUSE_BYTES_MAX: u64 = 4096;
 
-/// What a failure says about the database.
+/// How strongly a failure points to damage of the database.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
     /// The database has reported damage.
