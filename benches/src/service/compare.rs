@@ -17,7 +17,7 @@ use clap::{Parser, ValueEnum, value_parser};
 use kv_example::store::Store;
 use raft_service::{Node, Service};
 
-use self::case::{Case, Contestant, Scenario, name};
+use self::case::{Case, Contestant, Entrant, Scenario, name};
 use self::measure::Measurement;
 use self::report::{Series, rounded};
 use super::bare_log::BareNode;
@@ -32,6 +32,7 @@ Examples:
   cargo run --release -p benches --features peers --bin compare
   compare runtime --only this,openraft-0.9 --clients 1,64 --rounds 15
   TMPDIR=/mnt/ssd compare durable --clients 1,64,1000 --etcd ./etcd --json
+  compare large-values --bytes 700,20000 --before ../old/target/release
   compare open-loop --rates 1000,4000 --seconds 5    # enough operations for p99.9
   compare measure this-http durable 256 256 1        # one measurement, as for a profiler";
 
@@ -64,14 +65,18 @@ struct Arguments {
     /// The contestants, separated by commas. Ratios need a variant of `this`. Default: all
     #[arg(long, value_delimiter = ',', value_name = "CONTESTANTS")]
     only: Vec<Contestant>,
-    /// The numbers of clients for `runtime`, `durable`, `large-values`, `snapshots`, `disk-bytes`
-    /// and SQL, separated by commas. They replace the default numbers
-    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
-    clients: Vec<u16>,
-    /// The operations per second for `slow-disk`, `long-link` and `open-loop`, separated by
-    /// commas. They replace the default rates
-    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
-    rates: Vec<u16>,
+    /// The numbers of clients, or of an ordered caller's commands in flight, separated by commas.
+    /// They replace the defaults, except in `core` and where one client waits
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=100_000))]
+    clients: Vec<u32>,
+    /// The operations per second from `slow-disk` to `mixed-sizes`, separated by commas. They
+    /// replace the default rates
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=1_000_000))]
+    rates: Vec<u32>,
+    /// The sizes of a command or a value, separated by commas. They replace the default sizes,
+    /// except in `restart` and the elections
+    #[arg(long, value_delimiter = ',')]
+    bytes: Vec<usize>,
     /// The numbers of groups for `groups`, separated by commas. 100,000 need 6 GB of memory
     #[arg(long, default_value = "1,100,10000", value_delimiter = ',')]
     #[arg(value_parser = value_parser!(u32).range(1..))]
@@ -91,6 +96,10 @@ struct Arguments {
     /// The program kv-example. Default: the one beside this program
     #[arg(long, value_name = "PATH")]
     kv_example: Option<PathBuf>,
+    /// A folder with earlier builds of kv-example and compare. From `durable` on, each variant of
+    /// this library is then compared with a twin, such as `this-before`, that runs these servers
+    #[arg(long, value_name = "FOLDER")]
+    before: Option<PathBuf>,
 }
 
 /// Runs the program `compare` with the arguments of this process.
@@ -107,6 +116,11 @@ pub fn compare() -> Result<ExitCode> {
             return Ok(Service::new(Node::new(CheckedMap::default())).run_with(rest));
         }
         Some("manual") => return Ok(Service::new(Node::new(manual::Map::default())).run_with(rest)),
+        Some("overtaking") => {
+            let node = Node::new(manual::Map::default())
+                .options(|options| options.large_command_bytes = Some(128 * 1024));
+            return Ok(Service::new(node).run_with(rest));
+        }
         Some("sql") => return Ok(sql::service().run_with(rest)),
         Some("threads-node") => ThreadsNode::parse_from(rest).run()?,
         Some("host-node") => HostNode::parse_from(rest).run()?,
@@ -138,13 +152,17 @@ impl Arguments {
     async fn run(self) -> Result<()> {
         let mut failures = 0;
         let plan = self.plan()?;
-        if plan.iter().any(|(_, contestants)| contestants.contains(&Contestant::Etcd)) {
+        let mut entrants = plan.iter().flat_map(|(_, entrants)| entrants);
+        if entrants.any(|entrant| entrant.contestant == Contestant::Etcd) {
             report_etcd(&server(Contestant::Etcd, self.etcd.as_deref())?);
         }
-        for (scenario, contestants) in plan {
-            for case in scenario.cases(&self.clients, &self.rates, &self.groups) {
-                let series = self.in_turn(case, &contestants).await?;
-                failures += contestants.len() - series.len();
+        for (scenario, all) in plan {
+            for case in scenario.cases(&self.clients, &self.rates, &self.groups, &self.bytes) {
+                // In raft-rs, an empty entry is a no-op, and not a command.
+                let mut entrants = all.clone();
+                entrants.retain(|it| case.payload_bytes > 0 || it.contestant != Contestant::RaftRs);
+                let series = self.in_turn(case, &entrants).await?;
+                failures += entrants.len() - series.len();
                 if !series.is_empty() {
                     write!(std::io::stdout(), "{}", report::format(case, &series, self.json))?;
                 }
@@ -156,27 +174,38 @@ impl Arguments {
 
     /// Returns the contestants of each scenario. Fails before the first measurement if a program is
     /// missing.
-    fn plan(&self) -> Result<Vec<(Scenario, Vec<Contestant>)>> {
+    fn plan(&self) -> Result<Vec<(Scenario, Vec<Entrant>)>> {
         let mut plan = Vec::new();
         let all = Scenario::value_variants();
         for &scenario in if self.scenarios.is_empty() { all } else { &self.scenarios } {
-            let mut contestants = Vec::new();
+            let mut entrants = Vec::new();
             for &contestant in scenario.contestants() {
                 if self.only.is_empty() || self.only.contains(&contestant) {
                     match self.obstacle(scenario, contestant)? {
                         Some(why) => {
                             eprintln!("skipped: {} in {}: {why}", name(contestant), name(scenario));
                         }
-                        None => contestants.push(contestant),
+                        None => entrants.extend(self.entrants(scenario, contestant)?),
                     }
                 }
             }
-            if !contestants.is_empty() {
-                plan.push((scenario, contestants));
+            if !entrants.is_empty() {
+                plan.push((scenario, entrants));
             }
         }
         ensure!(!plan.is_empty(), "none of these contestants can run these scenarios; see --help");
         Ok(plan)
+    }
+
+    /// Returns the contestant, followed by its twin for `--before` if it has one.
+    fn entrants(&self, scenario: Scenario, contestant: Contestant) -> Result<Vec<Entrant>> {
+        let mut entrants = vec![Entrant { contestant, is_before: false }];
+        if self.before.is_some() && contestant.is_ours() && scenario.runs_earlier_servers() {
+            let twin = Entrant { contestant, is_before: true };
+            self.server(scenario, twin)?;
+            entrants.push(twin);
+        }
+        Ok(entrants)
     }
 
     fn obstacle(&self, scenario: Scenario, contestant: Contestant) -> Result<Option<&str>> {
@@ -205,7 +234,8 @@ impl Arguments {
         if scenario == Scenario::DiskBytes && process::device_written_bytes().is_err() {
             return Ok(Some("the system counts no writes for the device of TMPDIR"));
         }
-        if let (Some(etcd), Contestant::Etcd) = (self.server(scenario, contestant)?, contestant)
+        let server = self.server(scenario, Entrant { contestant, is_before: false })?;
+        if let (Some(etcd), Contestant::Etcd) = (server, contestant)
             && version(&etcd).is_none()
         {
             ensure!(self.etcd.is_none(), "cannot run `{} --version`", etcd.display());
@@ -214,7 +244,14 @@ impl Arguments {
         Ok(None)
     }
 
-    fn server(&self, scenario: Scenario, contestant: Contestant) -> Result<Option<PathBuf>> {
+    fn server(&self, scenario: Scenario, entrant: Entrant) -> Result<Option<PathBuf>> {
+        let Entrant { contestant, is_before } = entrant;
+        if is_before && let Some(folder) = &self.before {
+            let path =
+                folder.join(if contestant.runs_kv_example() { "kv-example" } else { "compare" });
+            ensure!(path.is_file(), "there is no program {}", path.display());
+            return Ok(Some(path));
+        }
         let given = if contestant.runs_kv_example() {
             self.kv_example.as_deref()
         } else if contestant == Contestant::Hiqlite {
@@ -229,21 +266,21 @@ impl Arguments {
 
     /// Measures the contestants one after the other. A contestant that fails once gets no results,
     /// and the others continue.
-    async fn in_turn(&self, case: Case, contestants: &[Contestant]) -> Result<Vec<Series>> {
+    async fn in_turn(&self, case: Case, entrants: &[Entrant]) -> Result<Vec<Series>> {
         let rounds = usize::from(self.rounds.min(case.scenario.rounds_max().unwrap_or(u16::MAX)));
         let mut all: Vec<_> =
-            contestants.iter().map(|&contestant| Series { contestant, rounds: vec![] }).collect();
+            entrants.iter().map(|&entrant| Series { entrant, rounds: vec![] }).collect();
         for round in 0..rounds {
             eprintln!("{case}: round {} of {rounds}", round + 1);
-            for turn in round..round + contestants.len() {
-                let series = &mut all[turn % contestants.len()];
+            for turn in round..round + entrants.len() {
+                let series = &mut all[turn % entrants.len()];
                 if series.rounds.len() < round {
                     continue;
                 }
-                let server = self.server(case.scenario, series.contestant)?;
-                match child::measure(case, series.contestant, self.seconds, server).await {
+                let server = self.server(case.scenario, series.entrant)?;
+                match child::measure(case, series.entrant.contestant, self.seconds, server).await {
                     Ok(figures) => series.rounds.push(figures),
-                    Err(error) => eprintln!("failed: {}: {error:#}", name(series.contestant)),
+                    Err(error) => eprintln!("failed: {}: {error:#}", series.entrant),
                 }
             }
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 
 use super::process::Servers;
@@ -33,13 +33,13 @@ impl Settings {
         heartbeat_millis: 50,
         election_millis: 150,
         log_entries_max: COMPACT_ENTRIES,
-        applies_inline: false,
+        applies_inline: true,
     };
 
     /// Returns settings with timeouts so long that the cluster keeps its leader even on a saturated
     /// machine.
     pub(super) fn steady(payload_bytes: usize) -> Settings {
-        let log_entries_max = COMPACT_ENTRIES.min((16 << 20) / payload_bytes as u64);
+        let log_entries_max = COMPACT_ENTRIES.min((16 << 20) / payload_bytes.max(1) as u64);
         Settings {
             heartbeat_millis: 200,
             election_millis: 2000,
@@ -99,6 +99,17 @@ pub(crate) trait Cluster: Sized + Send + Sync + 'static {
     }
 }
 
+/// A `Cluster` in which one caller can have many commands in flight, and they keep their order.
+pub(crate) trait Pipelined: Cluster {
+    /// Returns when the leader `node` has applied all commands.
+    fn write_in_order(
+        &self,
+        node: usize,
+        in_flight_max: usize,
+        commands: impl Iterator<Item = Bytes> + Send,
+    ) -> impl Future<Output = Result<()>> + Send;
+}
+
 /// Three processes of a key/value store on the loopback interface, with their logs on disk.
 pub(crate) trait Database: Sized {
     type Connection: Connection;
@@ -124,6 +135,15 @@ pub(crate) trait Connection: Clone + Send + Sync + 'static {
     fn put(self, key: String, value: Bytes) -> impl Future<Output = Result<()>> + Send;
     /// Reads a key linearizably. A missing key is an error.
     fn get(self, key: String) -> impl Future<Output = Result<Bytes>> + Send;
+
+    /// Puts the keys and values so that they take effect in their order, as fast as one caller can.
+    async fn put_in_order(
+        self,
+        _in_flight_max: usize,
+        _puts: impl Iterator<Item = (String, Bytes)>,
+    ) -> Result<()> {
+        bail!("this connection has no ordered puts")
+    }
 }
 
 pub(super) fn check_counters(counters: &[Counter], commands: u64) -> Result<()> {

@@ -7,16 +7,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
+use futures::{FutureExt, stream};
 use kv_example::clerk::Clerk;
 use kv_example::connect::with_deadline;
 use kv_example::store::{Answer, Command, Query, Response};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, Tls, TokioConnector};
-use raft_rsm::{Client, Cluster, NodeId, Role, Status};
+use raft_rsm::{Client, Cluster, NodeId, Role, StateMachine, Status};
 
 use super::contestant::{CONNECTIONS, Connection, Database, Restartable, eventually};
 use super::delay::reachable;
-use super::load::{self, KEYS, Load};
+use super::load::{self, KEYS, Load, pipeline};
 use super::network::id_of;
 use super::process::{Servers, free_addresses};
 
@@ -56,6 +57,8 @@ pub(super) enum Server {
     Threads,
     CheckedMap,
     Manual,
+    /// The same with `large_command_bytes`.
+    Overtaking,
 }
 
 impl Server {
@@ -66,6 +69,7 @@ impl Server {
             Server::Threads => &["threads-node"],
             Server::CheckedMap => &["checked-map", "node", "--init"],
             Server::Manual => &["manual", "node", "--auto"],
+            Server::Overtaking => &["overtaking", "node", "--auto"],
         }
     }
 }
@@ -83,6 +87,10 @@ pub(super) fn program(given: Option<&Path>) -> Result<PathBuf> {
 }
 
 pub(super) fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
+    client(members, tls).map(Clerk::new)
+}
+
+pub(super) fn client<M: StateMachine>(members: &Cluster, tls: Option<Tls>) -> Result<Client<M>> {
     let mut options = with_deadline(Duration::from_secs(10));
     // A slow answer should count as latency, and not as a failure.
     options.call_timeout = options.deadline;
@@ -90,7 +98,7 @@ pub(super) fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
     let limits = TcpLimits { connect_timeout: options.deadline, ..TcpLimits::default() };
     let connector =
         TokioConnector::with_tls(members.clone(), None, limits, tls, Arc::clone(&runtime));
-    Ok(Clerk::new(Client::new(connector, runtime, options)))
+    Ok(Client::new(connector, runtime, options))
 }
 
 async fn leader(observer: &Clerk) -> Result<Status> {
@@ -222,13 +230,31 @@ impl Restartable for Kv {
 
 impl Connection for Clerk {
     async fn put(self, key: String, value: Bytes) -> Result<()> {
-        let command = Command::Set { key, value, version: None, lease: None };
-        let response = self.client().propose(&command).await?;
-        ensure!(matches!(response, Response::Written { .. }), "a put was refused: {response:?}");
-        Ok(())
+        check_written(&self.client().propose(&set(key, value)).await?)
     }
 
     async fn get(self, key: String) -> Result<Bytes> {
         Ok(Clerk::get(&self, &key).await?.context("a key is missing")?.value)
     }
+
+    async fn put_in_order(
+        self,
+        in_flight_max: usize,
+        puts: impl Iterator<Item = (String, Bytes)>,
+    ) -> Result<()> {
+        let session = self.client().session().ordered();
+        let put = |(key, value)| {
+            Ok(session.propose(&set(key, value)).map(|response| check_written(&response?)))
+        };
+        pipeline(in_flight_max, stream::iter(puts.map(put))).await
+    }
+}
+
+fn set(key: String, value: Bytes) -> Command {
+    Command::Set { key, value, version: None, lease: None }
+}
+
+fn check_written(response: &Response) -> Result<()> {
+    ensure!(matches!(response, Response::Written { .. }), "a put was refused: {response:?}");
+    Ok(())
 }

@@ -1,11 +1,15 @@
 //! Concurrent clients. In a `Load`, each client waits for the answer to one operation before it
-//! sends the next. In an open loop, the operations start at a fixed rate.
+//! sends the next. In an open loop, the operations start at a fixed rate. In a pipeline, one caller keeps
+//! many operations in flight.
 
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Error, Result, ensure};
 use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
 use tokio::task::JoinSet;
 
 use super::contestant::{Cluster, Connection};
@@ -18,10 +22,10 @@ pub(super) const KEYS: u64 = 10_000;
 /// cluster were down, the client would wait for each remaining operation to fail.
 const FAILURES_MAX: u64 = 10;
 
-/// Allocates a new buffer, as a server does for each request. The contents depend on `number`.
+/// Allocates a new buffer, as a server does for each request. It holds letters that depend on `number`, so that
+/// it is a valid text too.
 pub(super) fn payload(number: u64, bytes: usize) -> Bytes {
-    // Avoid zeros: the allocator has a special path for zeroed memory.
-    vec![number.to_le_bytes()[0].max(1); bytes].into()
+    vec![b'a' + number.to_le_bytes()[0] % 26; bytes].into()
 }
 
 pub(super) fn key(number: u64) -> String {
@@ -170,7 +174,7 @@ impl Load {
         operation: impl Fn(C, u64) -> F + Clone + Send + Sync + 'static,
     ) -> (Tally, Vec<f64>)
     where
-        C: Connection,
+        C: Clone + Send + Sync + 'static,
         F: Future<Output = Result<()>> + Send,
     {
         let (sender, latencies) = mpsc::channel();
@@ -188,8 +192,8 @@ impl Load {
     }
 }
 
-/// Starts `rate` operations per second, and returns their latencies in milliseconds. The load warms
-/// up for a quarter of `window`, and is then measured for `window`.
+/// Starts `rate` operations per second, and returns the latencies of the successful ones in milliseconds. The
+/// load warms up for a quarter of `window`, and is then measured for `window`.
 ///
 /// Each latency is measured from the operation's planned start, not from its actual start. So a stall of the
 /// servers or of this process counts for every operation that it delays.
@@ -198,37 +202,108 @@ pub(super) async fn open_loop<C, F>(
     window: Duration,
     connections: &[C],
     operation: impl Fn(C, u64) -> F + Send + 'static,
-) -> Result<Vec<f64>>
+) -> Result<(Tally, Vec<f64>)>
 where
     C: Connection,
     F: Future<Output = Result<()>> + Send + 'static,
 {
+    // At a high rate, several operations start together, because each wake-up takes CPU time from the servers.
+    const BURSTS_PER_SECOND_MAX: u64 = 4000;
+    let burst = (rate as u64).div_ceil(BURSTS_PER_SECOND_MAX);
     let connections = connections.to_vec();
     // A blocking thread starts the operations on schedule, because tokio's timers are up to a millisecond
     // late.
     let pace = move || {
         let began = Instant::now();
-        let mut tasks = JoinSet::new();
-        for (number, connection) in (0..).zip(connections.iter().cycle()) {
-            let planned = Duration::from_secs_f64(number as f64 / rate as f64);
+        let (sender, results) = mpsc::channel();
+        for (number, connection) in (0_u64..).zip(connections.iter().cycle()) {
+            let planned = Duration::from_secs_f64((number / burst * burst) as f64 / rate as f64);
             if planned > window + window / 4 {
                 break;
             }
             std::thread::sleep(planned.saturating_sub(began.elapsed()));
             let operation = operation(connection.clone(), number);
-            tasks.spawn(async move {
-                operation.await?;
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                let result = operation.await;
                 let millis = began.elapsed().saturating_sub(planned).as_secs_f64() * 1e3;
-                Ok((planned >= window / 4).then_some(millis))
+                let _ = sender.send(result.map(|()| (planned >= window / 4).then_some(millis)));
             });
         }
-        tasks
+        drop(sender);
+        Vec::from_iter(results)
     };
-    let results = tokio::task::spawn_blocking(pace).await?.join_all().await;
-    let millis: Vec<f64> =
-        results.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
-    ensure!(!millis.is_empty(), "no operation began during the measurement; raise --seconds");
-    Ok(millis)
+    let mut tally = Tally::default();
+    let mut millis = Vec::new();
+    for result in tokio::task::spawn_blocking(pace).await? {
+        match result {
+            Ok(measured) => millis.extend(measured),
+            Err(error) => {
+                tally.failed += 1;
+                tally.error = Some(error);
+            }
+        }
+    }
+    Ok((tally, millis))
+}
+
+/// Numbers the operations of a pipeline. It ends after a warm-up of a quarter of its window, and the window.
+pub(super) struct Sequence {
+    begin: Instant,
+    window: Duration,
+    /// The number of operations that have started, including the warm-up.
+    pub(super) started: u64,
+    measured: u64,
+}
+
+impl Sequence {
+    pub(super) fn new(window: Duration) -> Sequence {
+        Sequence { begin: Instant::now() + window / 4, window, started: 0, measured: 0 }
+    }
+
+    /// Returns the operations that have started per second. A full pipeline starts one for each that ends.
+    pub(super) fn rate(&self) -> f64 {
+        self.measured as f64 / self.window.as_secs_f64()
+    }
+}
+
+impl Iterator for Sequence {
+    type Item = u64;
+
+    fn next(&mut self) -> Option<u64> {
+        const OPERATIONS_PER_CLOCK_READ: u64 = 64;
+        if self.started.is_multiple_of(OPERATIONS_PER_CLOCK_READ) {
+            match Instant::now().checked_duration_since(self.begin) {
+                Some(elapsed) if elapsed >= self.window => return None,
+                Some(_) => self.measured += OPERATIONS_PER_CLOCK_READ,
+                None => {}
+            }
+        }
+        self.started += 1;
+        Some(self.started - 1)
+    }
+}
+
+/// Keeps up to `in_flight_max` of `calls` in flight, and waits for their results in order. The stream must have
+/// submitted a call when it yields the call's future.
+pub(super) async fn pipeline<T, E: Into<Error>>(
+    in_flight_max: usize,
+    calls: impl Stream<Item = Result<impl Future<Output = Result<T, E>>>>,
+) -> Result<()> {
+    let mut calls = pin!(calls);
+    let mut in_flight = VecDeque::new();
+    while let Some(call) = calls.try_next().await? {
+        in_flight.push_back(call);
+        if in_flight.len() >= in_flight_max
+            && let Some(oldest) = in_flight.pop_front()
+        {
+            oldest.await.map_err(E::into)?;
+        }
+    }
+    for call in in_flight {
+        call.await.map_err(E::into)?;
+    }
+    Ok(())
 }
 
 /// The number of keys that a load cycles through, and the size of their values.

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use futures::future::try_join_all;
+use futures::stream;
 use imbl::OrdMap;
-use raft_rsm::{Client, ConnectOptions, Context, NodeId, SnapshotView, StateMachine};
-use tokio::runtime::Handle;
+use raft_rsm::{Client, Context, NodeId, SnapshotView, StateMachine};
 use tokio::sync::Mutex;
 
-use super::contestant::{Connection, Database};
+use super::contestant::{Connection, Database, Restartable};
 use super::http::{Http, OverHttp};
-use super::kv::Kv;
+use super::kv::{self, Kv};
+use super::load::pipeline;
 use super::network::id_of;
 use super::process::Servers;
 
@@ -54,35 +55,74 @@ impl StateMachine for Map {
     }
 }
 
-/// Three processes of [`Map`], with native clients that have the default options.
-pub(super) struct Native<'a>(pub(super) &'a Kv);
+/// Three processes of [`Map`], with native clients.
+pub(super) struct Native {
+    kv: Kv,
+    observer: Client<Map>,
+}
 
-impl Database for Native<'_> {
+impl Native {
+    pub(super) fn new(kv: Kv) -> Result<Native> {
+        Ok(Native { observer: client(&kv)?, kv })
+    }
+}
+
+fn client(kv: &Kv) -> Result<Client<Map>> {
+    kv::client(&kv.members, kv.tls.clone())
+}
+
+async fn copy_at(observer: &Client<Map>, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
+    let answers = keys.iter().map(|key| observer.query_at(NodeId(id_of(node)), key));
+    try_join_all(answers).await?.iter().map(|answer| found(answer.as_deref())).collect()
+}
+
+impl Database for Native {
     type Connection = Client<Map>;
 
     fn servers(&self) -> &Servers {
-        self.0.servers()
+        self.kv.servers()
     }
 
     async fn connect(&self) -> Result<Client<Map>> {
-        let Kv { members, tls, .. } = self.0;
-        Ok(ConnectOptions::new(members).tls(tls.clone()).tokio(Handle::current()).connect())
+        client(&self.kv)
     }
 
     async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
-        let client = self.connect().await?;
-        let answers = keys.iter().map(|key| client.query_at(NodeId(id_of(node)), key));
-        try_join_all(answers).await?.iter().map(|answer| found(answer.as_deref())).collect()
+        copy_at(&self.observer, node, keys).await
+    }
+}
+
+impl Restartable for Native {
+    fn servers_mut(&mut self) -> &mut Servers {
+        self.kv.servers_mut()
+    }
+
+    async fn leader_index(&self) -> Result<usize> {
+        self.kv.leader_index().await
+    }
+
+    async fn compact(&self) -> Result<()> {
+        self.kv.compact().await
     }
 }
 
 impl Connection for Client<Map> {
     async fn put(self, key: String, value: Bytes) -> Result<()> {
-        Ok(self.propose(&(key, as_letters(&value)?)).await?)
+        Ok(self.propose(&(key, text(value)?)).await?)
     }
 
     async fn get(self, key: String) -> Result<Bytes> {
         found(self.query(&key).await?.as_deref())
+    }
+
+    async fn put_in_order(
+        self,
+        in_flight_max: usize,
+        puts: impl Iterator<Item = (String, Bytes)>,
+    ) -> Result<()> {
+        let session = self.session().ordered();
+        let calls = puts.map(|(key, value)| Ok(session.propose(&(key, text(value)?))));
+        pipeline(in_flight_max, stream::iter(calls)).await
     }
 }
 
@@ -105,13 +145,13 @@ impl Database for Json {
     }
 
     async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
-        Native(&self.0.kv).copy_at(node, keys).await
+        copy_at(&client(&self.0.kv)?, node, keys).await
     }
 }
 
 impl Connection for JsonConnection {
     async fn put(self, key: String, value: Bytes) -> Result<()> {
-        let command = serde_json::to_vec(&(key, as_letters(&value)?))?;
+        let command = serde_json::to_vec(&(key, text(value)?))?;
         self.0.lock().await.call("POST /v1/commands", "", &command).await.map(drop)
     }
 
@@ -122,9 +162,9 @@ impl Connection for JsonConnection {
     }
 }
 
-/// Returns a text of the same length, because JSON cannot carry arbitrary bytes.
-fn as_letters(value: &[u8]) -> Result<String> {
-    Ok(String::from_utf8(value.iter().map(|byte| b'a' + byte % 16).collect())?)
+/// Reuses the buffer of `value`, without a copy.
+fn text(value: Bytes) -> Result<String> {
+    Ok(String::from_utf8(value.into())?)
 }
 
 fn found(value: Option<&str>) -> Result<Bytes> {

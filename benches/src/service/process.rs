@@ -165,9 +165,34 @@ impl Servers {
     }
 
     pub(super) fn resident_bytes(&self, node: usize) -> Result<u64> {
+        Ok(self.read_status(node, "VmRSS:")? * 1024)
+    }
+
+    /// Runs `work`, and appends two figures to its own: the most threads that a server had meanwhile, and the most
+    /// memory that a server has had since its start, in MiB. They are NaN if the system does not report them.
+    pub(super) async fn with_peaks(
+        &self,
+        work: impl Future<Output = Result<Vec<f64>>>,
+    ) -> Result<Vec<f64>> {
+        let most = |field| {
+            let values = (0..3).filter_map(|node| self.read_status(node, field).ok());
+            values.max().map_or(f64::NAN, |value| value as f64)
+        };
+        let mut work = std::pin::pin!(work);
+        let mut threads = f64::NAN;
+        loop {
+            let result = tokio::time::timeout(Duration::from_millis(50), &mut work).await;
+            threads = threads.max(most("Threads:"));
+            if let Ok(figures) = result {
+                return Ok([figures?, vec![threads, most("VmHWM:") / 1024.0]].concat());
+            }
+        }
+    }
+
+    fn read_status(&self, node: usize, field: &str) -> Result<u64> {
         let status = self.read_proc(node, "status")?;
-        let kib = status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1);
-        Ok(kib.context("the server has ended")?.parse::<u64>()? * 1024)
+        let value = status.split_whitespace().skip_while(|word| *word != field).nth(1);
+        Ok(value.context("the server has ended")?.parse()?)
     }
 
     /// Returns the CPU time of all servers together.

@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::stream;
 use raft_core::{Configuration, Envelope, Member, Message, NodeId, Role, Term};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::{Inbox, Packet, Service};
 use raft_rsm::{Consistency, Options, Raft, Transport};
 
-use super::contestant::{Cluster, SMALL_BYTES, Settings, eventually};
-use super::load::Load;
+use super::contestant::{Cluster, Pipelined, SMALL_BYTES, Settings, eventually};
+use super::load::{Load, pipeline};
 use super::network::{Network, id_of, node_of};
 use crate::Counter;
 use crate::machine::Machine;
@@ -133,6 +134,19 @@ impl Cluster for Replicas {
     async fn counter(&self, node: usize) -> Result<Counter> {
         let (commands, check) = self.nodes[node].query_with((), Consistency::Stale).await?;
         Ok(Counter { commands, check })
+    }
+}
+
+impl Pipelined for Replicas {
+    async fn write_in_order(
+        &self,
+        node: usize,
+        in_flight_max: usize,
+        commands: impl Iterator<Item = Bytes> + Send,
+    ) -> Result<()> {
+        let session = self.nodes[node].forwarding().session().ordered();
+        let calls = commands.map(|command| Ok(session.propose(&command)));
+        pipeline(in_flight_max, stream::iter(calls)).await
     }
 }
 

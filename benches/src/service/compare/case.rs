@@ -1,5 +1,6 @@
 //! The list of scenarios, with their parameters and contestants.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::service::load::PAYLOAD_BYTES;
 
 /// The time that `slow-disk` adds to each sync of the leader.
 pub(super) const DISK_DELAY: Duration = Duration::from_millis(20);
-/// The round trip between two nodes in `long-link` and `far-catch-up`.
+/// The round trip between two nodes in `long-link`, and in the scenarios whose names begin with `far`.
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(30);
 const LARGE_BYTES: usize = 4096;
 
@@ -21,21 +22,32 @@ pub(super) enum Scenario {
     Core,
     /// The same under callgrind, in a single round
     Instructions,
-    /// Three nodes and 1, 64 or 1024 clients share two tokio workers, with logs in memory
+    /// Three nodes and up to 4096 clients share two tokio workers, with logs in memory
     Runtime,
+    /// The same with one caller, who keeps 2048 commands in flight and in order. openraft 0.9 uses
+    /// `client_write_ff`, and 0.10 `client_write_many`
+    OrderedRuntime,
     /// One node applies a log of 1,000,000 entries in memory
     Restart,
-    /// The leader falls silent, with election timeouts of 150 to 300 ms
+    /// The leader falls silent, with election timeouts of 150 to 300 ms. openraft adds a lease of
+    /// 120 ms, so it gets 60 to 120 ms: the first timeout then expires equally soon on average
     Election,
     /// The same, but the leader's connections close. Only this library takes part
     ElectionClosed,
     /// Three processes sync to disk, and 256 clients put and get 200,000 keys. The scenarios below
     /// use such processes too
     Durable,
-    /// One client waits for each put
+    /// One client waits for each put, with values of 256 bytes to 1 MB
     LonePut,
     /// The system calls and the sleeps of such a put. Needs Linux, and the right to run `perf`
     SystemCalls,
+    /// One client waits for each linearizable get
+    LoneGet,
+    /// One caller keeps 2048 puts in flight and in order, and then 256 independent callers put. The
+    /// caller of etcd waits for each transaction of 128 puts
+    Ordered,
+    /// The same with a round trip of 30 ms between the nodes
+    FarOrdered,
     /// 64 clients put values of 4 KiB, and then of 64 KiB
     LargeValues,
     /// The slowest puts, with and without snapshots: 256 clients with values of 256 bytes, and 64
@@ -47,6 +59,10 @@ pub(super) enum Scenario {
     CatchUp,
     /// The same with a round trip of 30 ms between the nodes
     FarCatchUp,
+    /// A follower restarts, and gets 98 MB from a log that is never compacted
+    LogCatchUp,
+    /// The same with a round trip of 30 ms between the nodes
+    FarLogCatchUp,
     /// 64 clients put new keys with 4 KiB: 256 MiB times --seconds, at most 1 GiB. Counts all
     /// writes to the device of TMPDIR, on Linux, in at most 3 rounds
     DiskBytes,
@@ -56,6 +72,11 @@ pub(super) enum Scenario {
     LongLink,
     /// 2000 puts and then gets per second, whether or not the earlier ones have ended
     OpenLoop,
+    /// 20,000 such puts per second on 200,000 keys. Failures are counted. A snapshot follows about
+    /// every 400,000 puts, so use --seconds 10
+    SteadyPuts,
+    /// 500 such puts per second, beside four clients that put 1 MiB
+    MixedSizes,
     /// 1, 64 or 256 clients insert single rows into SQLite
     SqlInserts,
     /// 8 clients insert rows, first alone and then beside a query that takes ten times --seconds
@@ -68,23 +89,29 @@ pub(super) enum Scenario {
 
 #[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
 pub(super) enum Contestant {
-    /// This library. From `durable` on, the program kv-example with its native client
+    /// This library. In `runtime`, its state machine never blocks, and so runs on tokio's workers
+    /// like those of the others. From `durable` on, the program kv-example with its native client
     This,
-    /// This library with a state machine that declares that it never blocks, in `runtime`
-    ThisInline,
+    /// This library with the default, a state machine that may block, in `runtime` and
+    /// `ordered-runtime`
+    ThisBlocking,
     /// kv-example over HTTP/1.1, in `durable`
     ThisHttp,
     /// The same over TLS, with client certificates
     ThisHttps,
     /// kv-example with its native client over TLS, in `durable`
     ThisTls,
-    /// A map as the manual teaches it, with TLS, an HTTP port and native clients, in `durable` and
-    /// `lone-put`
+    /// A map as the manual teaches it, with TLS, an HTTP port and native clients
     ThisManual,
     /// The same with clients that send JSON over HTTPS
     ThisManualHttps,
-    /// A map on raft-service that reads its snapshots back, in `checked-snapshots`
+    /// `this-manual` with `large_command_bytes` of 128 KiB, in `mixed-sizes`
+    ThisOvertaking,
+    /// A map on raft-service that may block and reads its snapshots back, on the library's own
+    /// threads, in `checked-snapshots` and `lone-get`
     ThisMap,
+    /// The same map on tokio, in `lone-get`
+    ThisMapTokio,
     /// The same map with a log that is never compacted
     MapWithoutSnapshots,
     /// kv-example with a log that is never compacted, in `snapshots`
@@ -125,15 +152,20 @@ pub(super) enum Contestant {
 
 impl Contestant {
     pub(super) fn is_ours(self) -> bool {
-        use Contestant::{This, ThisHttp, ThisInline, ThisService, ThisSqlite, ThisThreads};
-        matches!(self, This | ThisInline | ThisHttp | ThisService | ThisSqlite | ThisThreads)
-            || matches!(self, Contestant::ThisHost | Contestant::ThisHostBlocking)
-            || matches!(self, Contestant::ThisTls | Contestant::ThisHttps | Contestant::ThisMap)
+        use Contestant::*;
+        matches!(self, This | ThisBlocking | ThisHttp | ThisService | ThisSqlite | ThisThreads)
+            || matches!(self, ThisHost | ThisHostBlocking | ThisTls | ThisHttps)
+            || matches!(self, ThisMap | ThisMapTokio)
             || self.follows_manual()
     }
 
+    /// Returns the variant of this library with which the report compares this one.
+    pub(super) fn reference(self) -> Contestant {
+        if self == Contestant::ThisOvertaking { Contestant::ThisManual } else { Contestant::This }
+    }
+
     pub(super) fn follows_manual(self) -> bool {
-        matches!(self, Contestant::ThisManual | Contestant::ThisManualHttps)
+        matches!(self, Self::ThisManual | Self::ThisManualHttps | Self::ThisOvertaking)
     }
 
     pub(super) fn runs_kv_example(self) -> bool {
@@ -148,10 +180,25 @@ impl Contestant {
     }
 }
 
+/// A contestant, and the build of its servers.
+#[derive(Copy, Clone)]
+pub(super) struct Entrant {
+    pub(super) contestant: Contestant,
+    /// Whether the servers are the earlier build in `--before`.
+    pub(super) is_before: bool,
+}
+
+impl fmt::Display for Entrant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", name(self.contestant), if self.is_before { "-before" } else { "" })
+    }
+}
+
 #[derive(Copy, Clone, Args)]
 pub(super) struct Case {
     pub(super) scenario: Scenario,
-    /// The number of clients, of entries in a batch, of groups, or of operations per second
+    /// The number of clients, of entries in a batch, of commands in flight, of groups, or of
+    /// operations per second
     pub(super) concurrency: usize,
     /// The size of a command or a value
     pub(super) payload_bytes: usize,
@@ -168,6 +215,8 @@ impl Case {
 pub(super) struct Unit {
     pub(super) name: &'static str,
     pub(super) more_is_better: bool,
+    /// Whether the figure counts failures. It is usually 0, so the report lists all rounds, and has no ratio.
+    pub(super) counts_failures: bool,
 }
 
 /// Returns the name of `value` on the command line.
@@ -180,16 +229,31 @@ impl Scenario {
         matches!(self, Self::Durable | Self::LonePut | Self::LargeValues | Self::DiskBytes)
             || matches!(self, Self::SqlInserts | Self::SqlReport | Self::Groups | Self::OneGroup)
             || matches!(self, Self::SystemCalls | Self::Snapshots | Self::CheckedSnapshots)
+            || matches!(self, Self::LoneGet | Self::Ordered | Self::FarOrdered)
             || self.is_catch_up()
             || self.has_fixed_rate()
     }
 
+    /// Returns whether `--before` applies. Earlier servers may lack ordered sessions, and `this-overtaking`.
+    pub(super) fn runs_earlier_servers(self) -> bool {
+        self.has_servers() && !matches!(self, Self::Ordered | Self::FarOrdered | Self::MixedSizes)
+    }
+
     pub(super) fn is_catch_up(self) -> bool {
-        matches!(self, Self::CatchUp | Self::FarCatchUp)
+        matches!(self, Self::CatchUp | Self::FarCatchUp) || self.is_catch_up_by_log()
+    }
+
+    pub(super) fn is_catch_up_by_log(self) -> bool {
+        matches!(self, Self::LogCatchUp | Self::FarLogCatchUp)
+    }
+
+    pub(super) fn has_long_link(self) -> bool {
+        matches!(self, Self::LongLink | Self::FarCatchUp | Self::FarLogCatchUp | Self::FarOrdered)
     }
 
     pub(super) fn has_fixed_rate(self) -> bool {
         matches!(self, Self::SlowDisk | Self::LongLink | Self::OpenLoop)
+            || matches!(self, Self::SteadyPuts | Self::MixedSizes)
     }
 
     /// Returns the maximum number of rounds, if this scenario has one. Scenarios that count instructions or
@@ -203,7 +267,8 @@ impl Scenario {
         use Contestant::*;
         match self {
             Self::Core | Self::Instructions => &[This, RaftRs, Omnipaxos],
-            Self::Runtime => &[This, Openraft09, ThisInline, RaftRs, Omnipaxos, Openraft010],
+            Self::Runtime => &[This, Openraft09, ThisBlocking, RaftRs, Omnipaxos, Openraft010],
+            Self::OrderedRuntime => &[This, Openraft09, ThisBlocking, Openraft010],
             Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
             Self::ElectionClosed => &[This],
             Self::Durable => &[
@@ -218,12 +283,22 @@ impl Scenario {
                 ThisThreads,
             ],
             Self::LonePut => &[This, ThisManual, ThisManualHttps, BareLog, Etcd],
-            Self::SystemCalls | Self::LargeValues => &[This, BareLog, Etcd],
+            Self::SystemCalls | Self::LargeValues => &[This, ThisManual, BareLog, Etcd],
+            Self::LoneGet => &[This, ThisManual, ThisMap, ThisMapTokio, Etcd],
             Self::Snapshots => &[This, NoSnapshots],
             Self::CheckedSnapshots => &[ThisMap, MapWithoutSnapshots],
-            Self::CatchUp | Self::FarCatchUp => &[This, Etcd],
             Self::SlowDisk => &[ThisThreads],
-            Self::DiskBytes | Self::LongLink | Self::OpenLoop => &[This, Etcd],
+            Self::SteadyPuts => &[This, ThisManual],
+            Self::MixedSizes => &[ThisOvertaking, ThisManual],
+            Self::CatchUp
+            | Self::FarCatchUp
+            | Self::LogCatchUp
+            | Self::FarLogCatchUp
+            | Self::Ordered
+            | Self::FarOrdered
+            | Self::DiskBytes
+            | Self::LongLink
+            | Self::OpenLoop => &[This, ThisManual, Etcd],
             Self::SqlInserts => &[ThisSqlite, Hiqlite],
             Self::SqlReport => &[ThisSqlite],
             Self::Groups => &[ThisHost, RaftEngine, ThisHostBlocking],
@@ -231,75 +306,110 @@ impl Scenario {
         }
     }
 
-    /// Returns the cases. `clients` and `rates` replace the defaults unless they are empty.
-    pub(super) fn cases(self, clients: &[u16], rates: &[u16], groups: &[u32]) -> Vec<Case> {
+    /// Returns the cases. `clients`, `rates` and `sizes` replace the defaults unless they are empty.
+    pub(super) fn cases(
+        self,
+        clients: &[u32],
+        rates: &[u32],
+        groups: &[u32],
+        sizes: &[usize],
+    ) -> Vec<Case> {
         let given = if self.has_fixed_rate() { rates } else { clients };
         let given_or = |default| if given.is_empty() { default } else { given };
-        let cases = |counts: &[u16], payload_bytes| -> Vec<Case> {
-            let case =
-                |&count| Case { scenario: self, concurrency: usize::from(count), payload_bytes };
-            counts.iter().map(case).collect()
-        };
-        match self {
-            Self::Core | Self::Instructions => cases(&[1, 64, 1024], PAYLOAD_BYTES),
-            Self::Runtime => [
-                cases(given_or(&[1, 64, 1024]), PAYLOAD_BYTES),
-                cases(given_or(&[64, 1024]), LARGE_BYTES),
-            ]
-            .concat(),
-            Self::Restart | Self::Election | Self::ElectionClosed => cases(&[1], SMALL_BYTES),
-            Self::Durable => cases(given_or(&[256]), PAYLOAD_BYTES),
-            Self::LonePut | Self::SystemCalls | Self::OneGroup => cases(&[1], PAYLOAD_BYTES),
-            Self::Groups => Vec::from_iter(groups.iter().map(|&count| Case {
-                scenario: self,
-                concurrency: count as usize,
-                payload_bytes: PAYLOAD_BYTES,
-            })),
-            Self::LargeValues => {
-                [LARGE_BYTES, 16 * LARGE_BYTES].map(|bytes| cases(given_or(&[64]), bytes)).concat()
+        let defaults: &[(&[u32], &[usize])] = match self {
+            Self::Core | Self::Instructions => &[(&[1, 64, 1024], &[PAYLOAD_BYTES])],
+            Self::Runtime => &[
+                (given_or(&[1, 256, 4096]), &[0]),
+                (given_or(&[1, 64, 4096]), &[PAYLOAD_BYTES]),
+                (given_or(&[1, 64]), &[LARGE_BYTES]),
+            ],
+            Self::OrderedRuntime => &[(given_or(&[2048]), &[0, PAYLOAD_BYTES])],
+            Self::Ordered | Self::FarOrdered => &[(given_or(&[2048]), &[PAYLOAD_BYTES])],
+            Self::Restart | Self::Election | Self::ElectionClosed => {
+                return vec![Case { scenario: self, concurrency: 1, payload_bytes: SMALL_BYTES }];
             }
+            Self::Durable => &[(given_or(&[256]), &[PAYLOAD_BYTES])],
+            Self::LonePut => &[(&[1], &[PAYLOAD_BYTES, LARGE_BYTES, 16 * LARGE_BYTES, 1_000_000])],
+            Self::LoneGet | Self::SystemCalls | Self::OneGroup => &[(&[1], &[PAYLOAD_BYTES])],
+            Self::Groups => &[(groups, &[PAYLOAD_BYTES])],
+            Self::LargeValues => &[(given_or(&[64]), &[LARGE_BYTES, 16 * LARGE_BYTES])],
             // A value of 4 KiB would not fit into one page of etcd's database.
-            Self::CatchUp | Self::FarCatchUp => cases(&[1], 4000),
-            Self::Snapshots | Self::CheckedSnapshots => {
-                [cases(given_or(&[256]), PAYLOAD_BYTES), cases(given_or(&[64]), LARGE_BYTES)]
-                    .concat()
+            Self::CatchUp | Self::FarCatchUp | Self::LogCatchUp | Self::FarLogCatchUp => {
+                &[(&[1], &[4000])]
             }
-            Self::DiskBytes => cases(given_or(&[64]), LARGE_BYTES),
-            Self::SlowDisk | Self::LongLink => cases(given_or(&[500]), PAYLOAD_BYTES),
-            Self::OpenLoop => cases(given_or(&[2000]), PAYLOAD_BYTES),
-            Self::SqlInserts => cases(given_or(&[1, 64, 256]), PAYLOAD_BYTES),
-            Self::SqlReport => cases(given_or(&[8]), PAYLOAD_BYTES),
+            Self::Snapshots | Self::CheckedSnapshots => {
+                &[(given_or(&[256]), &[PAYLOAD_BYTES]), (given_or(&[64]), &[LARGE_BYTES])]
+            }
+            Self::DiskBytes => &[(given_or(&[64]), &[LARGE_BYTES])],
+            Self::SlowDisk | Self::LongLink | Self::MixedSizes => {
+                &[(given_or(&[500]), &[PAYLOAD_BYTES])]
+            }
+            Self::OpenLoop => &[(given_or(&[2000]), &[PAYLOAD_BYTES])],
+            Self::SteadyPuts => &[(given_or(&[20_000]), &[PAYLOAD_BYTES])],
+            Self::SqlInserts => &[(given_or(&[1, 64, 256]), &[PAYLOAD_BYTES])],
+            Self::SqlReport => &[(given_or(&[8]), &[PAYLOAD_BYTES])],
+        };
+        let mut pairs = BTreeSet::new();
+        for &(counts, default_sizes) in defaults {
+            for &bytes in if sizes.is_empty() { default_sizes } else { sizes } {
+                pairs.extend(counts.iter().map(|&count| (bytes, count as usize)));
+            }
         }
+        let case =
+            |(payload_bytes, concurrency)| Case { scenario: self, concurrency, payload_bytes };
+        pairs.into_iter().map(case).collect()
     }
 
     /// A measurement returns one figure for each unit.
     pub(super) fn units(self) -> Vec<Unit> {
-        let more = |name| Unit { name, more_is_better: true };
-        let less = |name| Unit { name, more_is_better: false };
+        let more = |name| Unit { name, more_is_better: true, counts_failures: false };
+        let less = |name| Unit { more_is_better: false, ..more(name) };
         let puts = more("puts per second");
         let put_cpu = less("µs of the servers' CPU per put");
+        let get_cpu = less("µs of the servers' CPU per get");
+        let threads = less("threads of a node, peak");
+        let memory = less("MiB of a node's memory, peak");
         match self {
             Self::Core => vec![more("entries per CPU second")],
             Self::Instructions => vec![less("instructions per entry")],
-            Self::Runtime => vec![more("writes per second")],
+            Self::Runtime | Self::OrderedRuntime => vec![more("writes per second")],
             Self::Restart => vec![less("ms until all entries are applied")],
             Self::Election | Self::ElectionClosed => vec![less("ms until the next write")],
-            Self::Durable => vec![
-                puts,
-                more("linearizable gets per second"),
-                put_cpu,
-                less("µs of the servers' CPU per get"),
-            ],
+            Self::Durable => {
+                vec![puts, more("linearizable gets per second"), put_cpu, get_cpu, threads, memory]
+            }
             Self::LonePut => vec![less("µs for the median put"), put_cpu],
+            Self::LoneGet => vec![less("µs for the median get"), get_cpu],
+            Self::Ordered | Self::FarOrdered => vec![
+                more("puts per second of one ordered caller"),
+                more("puts per second of 256 independent callers"),
+                more("times the independent callers' puts for the ordered caller"),
+            ],
             Self::SystemCalls => {
                 vec![
                     less("system calls of all servers per put"),
                     less("sleeps of all servers per put"),
                 ]
             }
-            Self::CatchUp | Self::FarCatchUp => vec![more("MB per second")],
+            Self::CatchUp | Self::FarCatchUp | Self::LogCatchUp | Self::FarLogCatchUp => {
+                vec![more("MB per second")]
+            }
             Self::Snapshots | Self::CheckedSnapshots => vec![less("ms for a put, p99"), puts],
-            Self::LargeValues | Self::OneGroup => vec![puts, put_cpu],
+            Self::LargeValues => vec![puts, put_cpu, threads, memory],
+            Self::OneGroup => vec![puts, put_cpu],
+            Self::SteadyPuts => vec![
+                less("ms for a put, p50"),
+                less("ms for a put, p99"),
+                less("ms for the slowest put"),
+                Unit { counts_failures: true, ..less("failed puts") },
+                threads,
+                memory,
+            ],
+            Self::MixedSizes => vec![
+                less("ms for a small put, p50"),
+                less("ms for a small put, p99"),
+                more("large puts per second"),
+            ],
             Self::Groups => vec![puts, put_cpu, less("syncs of all servers per put")],
             Self::DiskBytes => vec![less("bytes to a node's disk per byte of the values")],
             Self::SlowDisk => vec![less("times the disk's delay for the median put")],
@@ -331,12 +441,16 @@ impl fmt::Display for Case {
         match scenario {
             Core | Instructions => write!(f, ", batches of {concurrency}"),
             Runtime | Durable | LonePut | SystemCalls | LargeValues | Snapshots | DiskBytes
-            | CheckedSnapshots | SqlInserts | SqlReport => {
+            | CheckedSnapshots | LoneGet | SqlInserts | SqlReport => {
                 write!(f, ", {concurrency} client{}", if concurrency == 1 { "" } else { "s" })
             }
-            SlowDisk | LongLink | OpenLoop => write!(f, ", {concurrency} per second"),
+            OrderedRuntime | Ordered | FarOrdered => write!(f, ", {concurrency} in flight"),
+            SlowDisk | LongLink | OpenLoop | SteadyPuts | MixedSizes => {
+                write!(f, ", {concurrency} per second")
+            }
             Groups => write!(f, ", {concurrency} group{}", if concurrency == 1 { "" } else { "s" }),
-            Restart | Election | ElectionClosed | OneGroup | CatchUp | FarCatchUp => Ok(()),
+            Restart | Election | ElectionClosed | OneGroup | CatchUp | FarCatchUp | LogCatchUp
+            | FarLogCatchUp => Ok(()),
         }
     }
 }

@@ -1,9 +1,11 @@
-//! Measures how fast a restarted follower gets the state by snapshot.
+//! Measures how fast a restarted follower gets the state, by snapshot or by log.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use super::case::Case;
+use super::durable::fill_clients;
 use crate::service::contestant::{Connection, Restartable, eventually};
 use crate::service::load::{Load, key, payload};
 
@@ -14,7 +16,8 @@ const READ_EACH: Duration = Duration::from_millis(4);
 
 /// Fills the store while a follower is down. Returns the megabytes of values per second, from the follower's
 /// restart until it has the last value.
-pub(super) async fn rate<D: Restartable>(mut database: D, value_bytes: usize) -> Result<f64> {
+pub(super) async fn rate<D: Restartable>(mut database: D, case: Case) -> Result<Vec<f64>> {
+    let value_bytes = case.payload_bytes;
     let keys = STATE_BYTES.div_ceil(value_bytes as u64);
     let connection = database.connect().await?;
     let put = move |to: D::Connection, number| to.put(key(number), payload(number, value_bytes));
@@ -24,9 +27,14 @@ pub(super) async fn rate<D: Restartable>(mut database: D, value_bytes: usize) ->
     database.servers_mut().kill(follower)?;
 
     let connections = [connection.clone()];
-    Load::counted(512, keys).over(&connections, put).await.without_failures()?;
+    Load::counted(fill_clients(value_bytes), keys)
+        .over(&connections, put)
+        .await
+        .without_failures()?;
     put(connection, keys).await?;
-    database.compact().await?;
+    if !case.scenario.is_catch_up_by_log() {
+        database.compact().await?;
+    }
     // The other nodes finish their background work before the clock starts.
     tokio::time::sleep(Duration::from_secs(1)).await;
     rustix::fs::sync();
@@ -44,5 +52,5 @@ pub(super) async fn rate<D: Restartable>(mut database: D, value_bytes: usize) ->
         let found = database.copy_at(follower, &[key(number)]).await?;
         ensure!(found == [payload(number, value_bytes)], "the follower has a wrong value");
     }
-    Ok(STATE_BYTES as f64 / 1e6 / took.as_secs_f64())
+    Ok(vec![STATE_BYTES as f64 / 1e6 / took.as_secs_f64()])
 }

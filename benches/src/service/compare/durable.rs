@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use futures::future::try_join_all;
+use futures::future::{join, try_join_all};
 
 use super::case::{Case, Contestant, DISK_DELAY, ROUND_TRIP, Scenario};
 use super::catch_up;
@@ -13,7 +13,7 @@ use crate::service::contestant::{CONNECTIONS, Connection, Database, eventually};
 use crate::service::hosts::{Hosts, Kind};
 use crate::service::http::OverHttp;
 use crate::service::kv::{Kv, Server, Setup};
-use crate::service::load::{KEYS, Load, Tally, Values, key, open_loop, payload};
+use crate::service::load::{KEYS, Load, Sequence, Tally, Values, key, open_loop, payload};
 #[cfg(feature = "peers")]
 use crate::service::peers::Etcd;
 use crate::service::process::{allow_open_files, device_written_bytes};
@@ -24,18 +24,23 @@ use crate::statistics::{median, percentile};
 /// With large values, a scenario uses fewer keys, so that all values together have at most this size.
 const STATE_BYTES_MAX: u64 = 16 << 20;
 
-/// The keys of the scenario `durable`. Their snapshot is large enough to cost a share of the throughput.
+/// The keys of `durable` and `steady-puts`. Their snapshot is large enough to cost a share of the throughput.
 const DURABLE_KEYS: u64 = 200_000;
+const DURABLE_STATE_BYTES_MAX: u64 = 64 << 20;
 
-/// The limits on the puts that are in flight while a scenario fills the store.
-const FILL_CLIENTS_MAX: usize = 512;
-const FILL_BYTES_MAX: usize = 2 << 20;
+/// Returns the number of puts that are in flight while a scenario fills the store.
+pub(super) fn fill_clients(value_bytes: usize) -> usize {
+    ((2 << 20) / value_bytes).clamp(1, 512)
+}
 
 fn setup(scenario: Scenario, contestant: Contestant, certs: &Path) -> Setup<'_> {
+    use Contestant::{MapWithoutSnapshots, NoSnapshots, ThisHttp, ThisMap, ThisMapTokio};
     let server = if contestant == Contestant::ThisThreads {
         Server::Threads
-    } else if matches!(contestant, Contestant::ThisMap | Contestant::MapWithoutSnapshots) {
+    } else if matches!(contestant, ThisMap | ThisMapTokio | MapWithoutSnapshots) {
         Server::CheckedMap
+    } else if contestant == Contestant::ThisOvertaking {
+        Server::Overtaking
     } else if contestant.follows_manual() {
         Server::Manual
     } else if scenario.is_catch_up() {
@@ -46,11 +51,11 @@ fn setup(scenario: Scenario, contestant: Contestant, certs: &Path) -> Setup<'_> 
     let serves_https = contestant == Contestant::ThisHttps || contestant.follows_manual();
     Setup {
         certs: (serves_https || contestant == Contestant::ThisTls).then_some(certs),
-        serves_http: serves_https || contestant == Contestant::ThisHttp,
-        keeps_log: matches!(contestant, Contestant::NoSnapshots | Contestant::MapWithoutSnapshots),
+        serves_http: serves_https || matches!(contestant, ThisHttp | ThisMapTokio),
+        keeps_log: matches!(contestant, NoSnapshots | MapWithoutSnapshots)
+            || scenario.is_catch_up_by_log(),
         server,
-        round_trip: matches!(scenario, Scenario::LongLink | Scenario::FarCatchUp)
-            .then_some(ROUND_TRIP),
+        round_trip: scenario.has_long_link().then_some(ROUND_TRIP),
         leader_sync_delay: (scenario == Scenario::SlowDisk).then_some(DISK_DELAY),
     }
 }
@@ -80,11 +85,15 @@ pub(super) async fn measure(
             raft_engine::writes(program, groups, bytes, 2 * window).await
         }
         Contestant::This if case.scenario.is_catch_up() => {
-            Ok(vec![catch_up::rate(Kv::start_with(program, setup).await?, bytes).await?])
+            catch_up::rate(Kv::start_with(program, setup).await?, case).await
+        }
+        Contestant::ThisManual if case.scenario.is_catch_up() => {
+            catch_up::rate(manual::Native::new(Kv::start_with(program, setup).await?)?, case).await
         }
         Contestant::This
         | Contestant::ThisTls
         | Contestant::ThisMap
+        | Contestant::ThisMapTokio
         | Contestant::MapWithoutSnapshots
         | Contestant::NoSnapshots
         | Contestant::ThisService
@@ -103,8 +112,8 @@ pub(super) async fn measure(
             let kv = Kv::start_with(program, setup).await?;
             run(&OverHttp::new(kv, setup.certs).await?, case, window).await
         }
-        Contestant::ThisManual => {
-            run(&manual::Native(&Kv::start_with(program, setup).await?), case, window).await
+        Contestant::ThisManual | Contestant::ThisOvertaking => {
+            run(&manual::Native::new(Kv::start_with(program, setup).await?)?, case, window).await
         }
         Contestant::ThisManualHttps => {
             let kv = Kv::start_with(program, setup).await?;
@@ -126,8 +135,8 @@ pub(super) async fn measure(
         Contestant::BareLog => run(&BareLog::start(program).await?, case, window).await,
         #[cfg(feature = "peers")]
         Contestant::Etcd if case.scenario.is_catch_up() => {
-            let etcd = Etcd::start(program, setup.round_trip, Etcd::SHORT_LOG).await?;
-            Ok(vec![catch_up::rate(etcd, bytes).await?])
+            let arguments = if setup.keeps_log { Etcd::LONG_LOG } else { Etcd::SHORT_LOG };
+            catch_up::rate(Etcd::start(program, setup.round_trip, arguments).await?, case).await
         }
         #[cfg(feature = "peers")]
         Contestant::Etcd => {
@@ -135,7 +144,7 @@ pub(super) async fn measure(
         }
         #[cfg(not(feature = "peers"))]
         Contestant::Etcd => case.unsupported(contestant),
-        Contestant::ThisInline
+        Contestant::ThisBlocking
         | Contestant::ThisHost
         | Contestant::ThisHostBlocking
         | Contestant::SingleNode
@@ -158,9 +167,10 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
         connections.push(database.connect().await?);
     }
     // The latency scenarios use fewer keys, so that filling the store takes less time.
-    let has_one_client = matches!(scenario, Scenario::LonePut | Scenario::SystemCalls);
-    let keys = if scenario == Scenario::Durable {
-        DURABLE_KEYS
+    let has_one_client =
+        matches!(scenario, Scenario::LonePut | Scenario::LoneGet | Scenario::SystemCalls);
+    let keys = if matches!(scenario, Scenario::Durable | Scenario::SteadyPuts) {
+        DURABLE_KEYS.min(DURABLE_STATE_BYTES_MAX.div_ceil(bytes as u64))
     } else {
         let keys = if scenario.has_fixed_rate() || has_one_client { 1000 } else { KEYS };
         keys.min(STATE_BYTES_MAX.div_ceil(bytes as u64))
@@ -168,28 +178,41 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
     let values = Values { keys, bytes };
     let mut run = Run { database, connections, values, concurrency, window: 2 * window };
     if scenario != Scenario::DiskBytes {
-        let clients = (FILL_BYTES_MAX / bytes).clamp(1, FILL_CLIENTS_MAX);
-        run.puts(Load::counted(clients, keys)).await?;
+        run.puts(Load::counted(fill_clients(bytes), keys)).await?;
     }
+    let put = move |connection, number| values.put(connection, number);
+    let get = move |connection, number| values.get(connection, number);
+    let servers = database.servers();
     let figures = match scenario {
-        Scenario::Durable => run.puts_and_gets().await?,
-        Scenario::LonePut => run.lone_put().await?,
+        Scenario::Durable => servers.with_peaks(run.puts_and_gets()).await?,
+        Scenario::LonePut => run.lone(put).await?,
+        Scenario::LoneGet => run.lone(get).await?,
+        Scenario::Ordered | Scenario::FarOrdered => run.ordered_puts().await?,
+        Scenario::SteadyPuts => servers.with_peaks(run.steady_puts()).await?,
+        Scenario::MixedSizes => run.mixed_sizes().await?,
         Scenario::SystemCalls => run.system_calls().await?,
         Scenario::Snapshots | Scenario::CheckedSnapshots => run.slowest_puts().await?,
-        Scenario::LargeValues => run.rate_and_cpu(run.puts(run.load())).await?.into(),
+        Scenario::LargeValues => {
+            let rate_and_cpu = async { Ok(run.rate_and_cpu(run.puts(run.load())).await?.into()) };
+            servers.with_peaks(rate_and_cpu).await?
+        }
         Scenario::DiskBytes => vec![run.disk_bytes().await?],
-        Scenario::SlowDisk => vec![median(&run.puts_at_rate().await?) / millis(DISK_DELAY)],
-        Scenario::LongLink => vec![median(&run.gets_at_rate().await?) / millis(ROUND_TRIP)],
-        Scenario::OpenLoop => [run.puts_at_rate().await?, run.gets_at_rate().await?]
+        Scenario::SlowDisk => vec![median(&run.at_rate(put).await?) / millis(DISK_DELAY)],
+        Scenario::LongLink => vec![median(&run.at_rate(get).await?) / millis(ROUND_TRIP)],
+        Scenario::OpenLoop => [run.at_rate(put).await?, run.at_rate(get).await?]
             .iter()
             .flat_map(|millis| [50.0, 99.0, 99.9].map(|percent| percentile(millis, percent)))
             .collect(),
         Scenario::SqlInserts | Scenario::SqlReport => bail!("this scenario needs SQL"),
-        Scenario::CatchUp | Scenario::FarCatchUp => bail!("this scenario needs kv-example or etcd"),
+        Scenario::CatchUp
+        | Scenario::FarCatchUp
+        | Scenario::LogCatchUp
+        | Scenario::FarLogCatchUp => bail!("this scenario needs servers that can restart"),
         Scenario::Groups | Scenario::OneGroup => bail!("this scenario needs hosts"),
         Scenario::Core
         | Scenario::Instructions
         | Scenario::Runtime
+        | Scenario::OrderedRuntime
         | Scenario::Restart
         | Scenario::Election
         | Scenario::ElectionClosed => bail!("this scenario needs no servers"),
@@ -228,16 +251,55 @@ impl<D: Database> Run<'_, D> {
         load.over(&self.connections, get).await.without_failures()
     }
 
-    async fn puts_at_rate(&self) -> Result<Vec<f64>> {
-        let values = self.values;
-        let put = move |connection, number| values.put(connection, number);
-        open_loop(self.concurrency, self.window, &self.connections, put).await
+    /// Returns the latencies of an open loop, in which no operation may fail.
+    async fn at_rate<F>(
+        &self,
+        operation: impl Fn(D::Connection, u64) -> F + Send + 'static,
+    ) -> Result<Vec<f64>>
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let (tally, millis) =
+            open_loop(self.concurrency, self.window, &self.connections, operation).await?;
+        tally.without_failures()?;
+        ensure!(!millis.is_empty(), "no operation began during the measurement; raise --seconds");
+        Ok(millis)
     }
 
-    async fn gets_at_rate(&self) -> Result<Vec<f64>> {
+    async fn steady_puts(&self) -> Result<Vec<f64>> {
         let values = self.values;
-        let get = move |connection, number| values.get(connection, number);
-        open_loop(self.concurrency, self.window, &self.connections, get).await
+        let put = move |connection, number| values.put(connection, number);
+        let (tally, millis) =
+            open_loop(self.concurrency, self.window, &self.connections, put).await?;
+        let latencies = [50.0, 99.0, 100.0].map(|percent| percentile(&millis, percent));
+        Ok([&latencies[..], &[tally.failed as f64]].concat())
+    }
+
+    /// The large puts have connections of their own, so that no small put waits behind them in a socket.
+    async fn mixed_sizes(&self) -> Result<Vec<f64>> {
+        const LARGE_CLIENTS: usize = 4;
+        let mut connections = Vec::new();
+        for _ in 0..LARGE_CLIENTS {
+            connections.push(self.database.connect().await?);
+        }
+        let put_large = |connection: D::Connection, number| {
+            connection.put(format!("large{}", number % 16), payload(number, 1 << 20))
+        };
+        let large = Load::timed(LARGE_CLIENTS, self.window).over(&connections, put_large);
+        let values = self.values;
+        let small = self.at_rate(move |connection, number| values.put(connection, number));
+        let (large, millis) = join(large, small).await;
+        let millis = millis?;
+        Ok(vec![median(&millis), percentile(&millis, 99.0), large.without_failures()?.rate()?])
+    }
+
+    async fn ordered_puts(&self) -> Result<Vec<f64>> {
+        let Values { keys, bytes } = self.values;
+        let mut numbers = Sequence::new(self.window);
+        let puts = numbers.by_ref().map(|number| (key(number % keys), payload(number, bytes)));
+        self.connections[0].clone().put_in_order(self.concurrency, puts).await?;
+        let independent = self.puts(Load::timed(256, self.window)).await?.rate()?;
+        Ok(vec![numbers.rate(), independent, numbers.rate() / independent])
     }
 
     /// Returns the operations per second, and the servers' total CPU time per operation, in microseconds. The
@@ -264,16 +326,20 @@ impl<D: Database> Run<'_, D> {
         Ok(vec![puts, gets, put_micros, get_micros])
     }
 
-    async fn lone_put(&self) -> Result<Vec<f64>> {
-        let values = self.values;
+    async fn lone<F>(
+        &self,
+        operation: impl Fn(D::Connection, u64) -> F + Clone + Send + Sync + 'static,
+    ) -> Result<Vec<f64>>
+    where
+        F: Future<Output = Result<()>> + Send,
+    {
         let mut millis = Vec::new();
-        let put = move |connection, number| values.put(connection, number);
-        let puts = async {
+        let load = async {
             let tally;
-            (tally, millis) = self.load().with_latencies(&self.connections, put).await;
+            (tally, millis) = self.load().with_latencies(&self.connections, operation).await;
             tally.without_failures()
         };
-        let [_, cpu_micros] = self.rate_and_cpu(puts).await?;
+        let [_, cpu_micros] = self.rate_and_cpu(load).await?;
         Ok(vec![median(&millis) * 1e3, cpu_micros])
     }
 
@@ -320,7 +386,8 @@ impl<D: Database> Run<'_, D> {
 
     /// Waits until the three nodes hold the same values for a sample of the keys.
     async fn check(&self) -> Result<()> {
-        let sample: Vec<_> = (0..50).map(|part| key(part * self.values.keys / 50)).collect();
+        let mut sample: Vec<_> = (0..50).map(|part| key(part * self.values.keys / 50)).collect();
+        sample.dedup();
         eventually(async || {
             let copies = try_join_all((0..3).map(|node| self.database.copy_at(node, &sample)));
             let copies = copies.await?;

@@ -14,9 +14,9 @@ use super::case::{Case, Contestant, Scenario};
 use super::{durable, server};
 use crate::CoreCluster;
 use crate::service::contestant::{
-    Cluster, Cores, SMALL_BYTES, Settings, check_counters, eventually,
+    Cluster, Cores, Pipelined, SMALL_BYTES, Settings, check_counters, eventually,
 };
-use crate::service::load::{Load, payload};
+use crate::service::load::{Load, Sequence, payload};
 #[cfg(feature = "peers")]
 use crate::service::peers::{Driven, Lockstep, Omnipaxos, Openraft09, Openraft010, RaftRs};
 use crate::service::process::{block_on, cpu_seconds, parse_seconds};
@@ -44,17 +44,29 @@ pub(super) struct Measurement {
 
 impl Measurement {
     pub(super) fn run(&self) -> Result<Vec<f64>> {
-        use Scenario::{Core, ElectionClosed, Instructions};
+        use Scenario::{Core, ElectionClosed, Instructions, OrderedRuntime};
         let Case { scenario, concurrency, payload_bytes } = self.case;
-        ensure!(concurrency > 0 && payload_bytes > 0, "concurrency and size must be at least 1");
+        ensure!(concurrency > 0, "the concurrency must be at least 1");
         if scenario.has_servers() {
+            ensure!(payload_bytes > 0, "this scenario needs values of at least 1 byte");
             let program = server(self.contestant, self.server.as_deref())?;
             return block_on(durable::measure(self.case, self.contestant, &program, self.window));
         }
         match (self.contestant, scenario) {
             (Contestant::This, Core | Instructions) => self.cores::<CoreCluster>(),
             (Contestant::This, ElectionClosed) => Ok(vec![block_on(elections(Replicas::kill))?]),
-            (Contestant::This | Contestant::ThisInline, _) => self.cluster::<Replicas>(),
+            (Contestant::This | Contestant::ThisBlocking, OrderedRuntime) => {
+                block_on(self.ordered_writes::<Replicas>())
+            }
+            (Contestant::This | Contestant::ThisBlocking, _) => self.cluster::<Replicas>(),
+            #[cfg(feature = "peers")]
+            (Contestant::Openraft09, OrderedRuntime) => {
+                block_on(self.ordered_writes::<Openraft09>())
+            }
+            #[cfg(feature = "peers")]
+            (Contestant::Openraft010, OrderedRuntime) => {
+                block_on(self.ordered_writes::<Openraft010>())
+            }
             #[cfg(feature = "peers")]
             (Contestant::RaftRs, Core | Instructions) => self.cores::<Lockstep<RaftRs>>(),
             #[cfg(feature = "peers")]
@@ -115,11 +127,30 @@ impl Measurement {
         Ok(vec![figure?])
     }
 
+    async fn start<C: Cluster>(&self) -> Result<C> {
+        let applies_inline = self.contestant != Contestant::ThisBlocking;
+        C::start(Settings { applies_inline, ..Settings::steady(self.case.payload_bytes) }).await
+    }
+
+    async fn ordered_writes<C: Pipelined>(&self) -> Result<Vec<f64>> {
+        let Case { concurrency: in_flight_max, payload_bytes, .. } = self.case;
+        let cluster = self.start::<C>().await?;
+        let leader = cluster.leader().await?;
+        let mut numbers = Sequence::new(self.window);
+        // The caller is a task, so that it shares the two workers with the nodes.
+        let caller = tokio::spawn(async move {
+            let commands = numbers.by_ref().map(move |number| payload(number, payload_bytes));
+            cluster.write_in_order(leader, in_flight_max, commands).await?;
+            anyhow::Ok((cluster, numbers))
+        });
+        let (cluster, numbers) = caller.await??;
+        cluster.check(&[0, 1, 2], numbers.started).await?;
+        Ok(vec![numbers.rate()])
+    }
+
     async fn writes<C: Cluster>(&self) -> Result<f64> {
         let Case { concurrency: clients, payload_bytes, .. } = self.case;
-        let applies_inline = self.contestant == Contestant::ThisInline;
-        let settings = Settings { applies_inline, ..Settings::steady(payload_bytes) };
-        let cluster = Arc::new(C::start(settings).await?);
+        let cluster = Arc::new(self.start::<C>().await?);
         let leader = cluster.leader().await?;
         let tally =
             Load::timed(clients, self.window).write(&cluster, leader, payload_bytes).await?;

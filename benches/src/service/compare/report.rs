@@ -3,11 +3,11 @@
 use raft_service::stdio::table;
 use serde_json::json;
 
-use super::case::{Case, Contestant, Scenario, Unit, name};
+use super::case::{Case, Contestant, Entrant, Scenario, Unit, name};
 use crate::statistics::{Ratio, interval, median};
 
 pub(super) struct Series {
-    pub(super) contestant: Contestant,
+    pub(super) entrant: Entrant,
     /// For each round, one figure for each unit of the scenario. A figure that the system does not
     /// report is NaN.
     pub(super) rounds: Vec<Vec<f64>>,
@@ -15,7 +15,7 @@ pub(super) struct Series {
 
 /// The figures of one contestant in one unit.
 struct Figures {
-    contestant: Contestant,
+    entrant: Entrant,
     name: String,
     rounds: Vec<f64>,
 }
@@ -23,13 +23,14 @@ struct Figures {
 pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
     let mut text = String::new();
     for (column, unit) in case.scenario.units().into_iter().enumerate() {
-        let figures = all.iter().map(|&Series { contestant, ref rounds }| Figures {
-            contestant,
-            name: name(contestant),
+        let figures = all.iter().map(|&Series { entrant, ref rounds }| Figures {
+            entrant,
+            name: entrant.to_string(),
             rounds: rounds.iter().map(|round| round[column]).collect(),
         });
+        let is_known = |figure: &f64| *figure > 0.0 || unit.counts_failures;
         let figures: Vec<_> =
-            figures.filter(|figures| figures.rounds.iter().all(|figure| *figure > 0.0)).collect();
+            figures.filter(|figures| figures.rounds.iter().all(is_known)).collect();
         if !figures.is_empty() {
             let better_openraft = better_openraft(unit, &figures);
             let comparison = Comparison { case, unit, figures, better_openraft };
@@ -42,17 +43,12 @@ pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
 /// Returns the figures of openraft 0.9 or 0.10, whichever has the better median over all rounds. Choosing the
 /// better version in each round would count noise as speed.
 fn better_openraft(unit: Unit, all: &[Figures]) -> Option<Figures> {
-    let find = |contestant| all.iter().find(|figures| figures.contestant == contestant);
+    let find = |contestant| all.iter().find(|figures| figures.entrant.contestant == contestant);
     let old = find(Contestant::Openraft09)?;
     let new = find(Contestant::Openraft010)?;
     let has_more = median(&old.rounds) > median(&new.rounds);
-    let Figures { contestant, rounds, .. } =
-        if has_more == unit.more_is_better { old } else { new };
-    Some(Figures {
-        contestant: *contestant,
-        name: "better-openraft".into(),
-        rounds: rounds.clone(),
-    })
+    let Figures { entrant, rounds, .. } = if has_more == unit.more_is_better { old } else { new };
+    Some(Figures { entrant: *entrant, name: "better-openraft".into(), rounds: rounds.clone() })
 }
 
 struct Comparison {
@@ -63,11 +59,19 @@ struct Comparison {
 }
 
 impl Comparison {
-    /// Compares a variant of this library with the other implementations, and with `this`.
+    /// Compares a variant of this library with the other implementations, with its reference, and with its earlier
+    /// build. An earlier build is compared only with the other implementations.
     fn ratios(&self, ours: &Figures) -> Vec<(&Figures, Ratio)> {
+        let own = ours.entrant;
+        if !own.contestant.is_ours() || self.unit.counts_failures {
+            return Vec::new();
+        }
         let is_rival = |other: &&Figures| {
-            let is_reference = other.contestant == Contestant::This || !other.contestant.is_ours();
-            ours.contestant.is_ours() && is_reference && other.contestant != ours.contestant
+            let Entrant { contestant, is_before } = other.entrant;
+            let is_twin = contestant == own.contestant;
+            let is_reference = !is_twin && contestant == own.contestant.reference();
+            let is_own_rival = !own.is_before && if is_before { is_twin } else { is_reference };
+            is_own_rival || !contestant.is_ours()
         };
         let rivals = self.figures.iter().chain(&self.better_openraft).filter(is_rival);
         rivals.map(|rival| (rival, self.advantage(&ours.rounds, &rival.rounds))).collect()
@@ -86,6 +90,12 @@ impl Comparison {
     }
 
     fn to_table(&self) -> String {
+        let title = format!("{}: {}", self.case, self.unit.name);
+        if self.unit.counts_failures {
+            let row = |figures: &Figures| [figures.name.clone(), format!("{:.0?}", figures.rounds)];
+            let rows = Vec::from_iter(self.figures.iter().map(row));
+            return format!("{title}\n{}\n", table(["contestant", "in each round"], &rows));
+        }
         let mut rows = Vec::new();
         for figures in &self.figures {
             let range = interval(&figures.rounds)
@@ -104,7 +114,7 @@ impl Comparison {
             }
         }
         let heading = ["contestant", "median", "interval", "against", "ratio", "verdict"];
-        format!("{}: {}\n{}\n", self.case, self.unit.name, table(heading, &rows))
+        format!("{title}\n{}\n", table(heading, &rows))
     }
 
     /// Returns a line for each variant of this library, followed by a line for each of its rivals.
@@ -127,7 +137,7 @@ impl Comparison {
             format!("{object}\n")
         };
         let mut lines = String::new();
-        for ours in self.figures.iter().filter(|figures| figures.contestant.is_ours()) {
+        for ours in self.figures.iter().filter(|figures| figures.entrant.contestant.is_ours()) {
             lines += &line(ours, Some(ours), None);
             for (rival, ratio) in self.ratios(ours) {
                 lines += &line(rival, Some(ours), Some(ratio));

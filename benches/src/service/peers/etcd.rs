@@ -27,6 +27,7 @@ pub(crate) struct Etcd {
 impl Etcd {
     /// By default, etcd 3.5 compacts its log only after 100,000 entries.
     pub(crate) const SHORT_LOG: &[&str] = &["--snapshot-count=10000"];
+    pub(crate) const LONG_LOG: &[&str] = &["--snapshot-count=1000000000"];
 
     /// Starts the cluster, and waits until it has a leader. `round_trip` is an artificial delay that is added
     /// to each round trip between two nodes. Each node also gets `arguments`.
@@ -105,6 +106,22 @@ impl Connection for Channel {
     async fn get(self, key: String) -> Result<Bytes> {
         read(self, Range { key, serializable: false }).await
     }
+
+    /// etcd orders only the puts of one transaction, so the caller waits for each transaction.
+    async fn put_in_order(
+        self,
+        _: usize,
+        puts: impl Iterator<Item = (String, Bytes)>,
+    ) -> Result<()> {
+        const TRANSACTION_PUTS_MAX: usize = 128;
+        let mut puts =
+            puts.map(|(key, value)| Operation { put: Some(Put { key, value }) }).peekable();
+        while puts.peek().is_some() {
+            let success = puts.by_ref().take(TRANSACTION_PUTS_MAX).collect();
+            call::<()>(self.clone(), "/etcdserverpb.KV/Txn", Transaction { success }).await?;
+        }
+        Ok(())
+    }
 }
 
 async fn connect(url: &str) -> Result<Channel> {
@@ -135,6 +152,18 @@ struct Put {
     key: String,
     #[prost(bytes = "bytes", tag = 2)]
     value: Bytes,
+}
+
+#[derive(Message)]
+struct Transaction {
+    #[prost(message, repeated, tag = 2)]
+    success: Vec<Operation>,
+}
+
+#[derive(Message)]
+struct Operation {
+    #[prost(message, optional, tag = 2)]
+    put: Option<Put>,
 }
 
 #[derive(Message)]

@@ -8,13 +8,13 @@ use std::future::poll_fn;
 use std::ops::RangeBounds;
 use std::task::{Poll, ready};
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse, WriteOption,
 };
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
@@ -24,6 +24,7 @@ use openraft010 as openraft;
 
 use self::common::{Command, Link, Log, Machine, Store};
 use super::lock;
+use crate::service::load::pipeline;
 
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Types;
@@ -59,6 +60,26 @@ type Reply<T> = Result<T, RPCError<Types>>;
 
 fn leads(raft: &Raft) -> bool {
     raft.is_leader()
+}
+
+/// Submits the commands in batches. Several batches are in flight, so that the node always has work.
+async fn write_in_order(
+    raft: &Raft,
+    in_flight_max: usize,
+    commands: impl Iterator<Item = Command>,
+) -> anyhow::Result<()> {
+    const BATCHES_MAX: usize = 4;
+    let submit = |batch: Vec<Command>| async move {
+        let mut results = raft.client_write_many(batch, WriteOption::default()).await?;
+        Ok(async move {
+            while let Some(result) = results.try_next().await? {
+                result?;
+            }
+            anyhow::Ok(())
+        })
+    };
+    let batches = stream::iter(commands).chunks(in_flight_max.div_ceil(BATCHES_MAX));
+    pipeline(BATCHES_MAX.min(in_flight_max), batches.then(submit)).await
 }
 
 fn log_id(term: u64, leader: u64, index: u64) -> LogId {

@@ -8,6 +8,7 @@ use std::error::Error;
 use std::io::Cursor;
 use std::ops::RangeBounds;
 
+use futures::{StreamExt, stream};
 use openraft::error::{Infallible, InstallSnapshotError, RPCError, RaftError, Unreachable};
 use openraft::network::{RPCOption, RaftNetwork};
 use openraft::raft::{
@@ -20,6 +21,7 @@ use openraft09 as openraft;
 
 use self::common::{Command, Link, Log, Machine, Store};
 use super::lock;
+use crate::service::load::pipeline;
 
 openraft::declare_raft_types!(Types: D = Command, R = u64, NodeId = u64, Node = ());
 
@@ -35,6 +37,19 @@ type CallError<E = Infallible> = RPCError<u64, (), RaftError<u64, E>>;
 
 fn leads(raft: &Raft) -> bool {
     raft.metrics().borrow().state.is_leader()
+}
+
+/// This version has no call for several commands.
+async fn write_in_order(
+    raft: &Raft,
+    in_flight_max: usize,
+    commands: impl Iterator<Item = Command>,
+) -> anyhow::Result<()> {
+    let submit = |command| async move {
+        let response = raft.client_write_ff(command).await?;
+        Ok(async move { anyhow::Ok(response.await??) })
+    };
+    pipeline(in_flight_max, stream::iter(commands).then(submit)).await
 }
 
 fn log_id(term: u64, leader: u64, index: u64) -> LogId {

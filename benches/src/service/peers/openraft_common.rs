@@ -14,7 +14,7 @@ use super::openraft::network::RaftNetworkFactory;
 use super::openraft::{Config, EntryPayload, LogState, SnapshotPolicy};
 use super::{Entry, LogId, Members, Meta, Raft, Types, Vote};
 use crate::Counter;
-use crate::service::contestant::{Cluster, SMALL_BYTES, Settings};
+use crate::service::contestant::{Cluster, Pipelined, SMALL_BYTES, Settings};
 use crate::service::load::payload;
 use crate::service::network::{Network, id_of, node_of};
 use crate::service::peers::lock;
@@ -26,10 +26,14 @@ pub(crate) struct Openraft {
 
 impl Openraft {
     async fn on(logs: impl IntoIterator<Item = Log>, settings: Settings) -> Result<Openraft> {
+        // A follower of openraft first waits for the leader's lease, which lasts `election_timeout_max`, and then for
+        // its timeout. For 150 ms, it gets 60 to 120 ms, and so waits 180 to 240 ms. The first of two followers then
+        // campaigns after 200 ms on average, as with the 150 to 300 ms of the other contestants.
+        let election_timeout_min = u64::from(settings.election_millis) * 2 / 5;
         let config = Config {
             heartbeat_interval: settings.heartbeat_millis.into(),
-            election_timeout_min: settings.election_millis.into(),
-            election_timeout_max: (2 * settings.election_millis).into(),
+            election_timeout_min,
+            election_timeout_max: 2 * election_timeout_min,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.log_entries_max / 4 * 3),
             max_in_snapshot_log_to_keep: settings.log_entries_max / 4,
             max_payload_entries: 1024,
@@ -94,6 +98,17 @@ impl Cluster for Openraft {
 
     async fn counter(&self, node: usize) -> Result<Counter> {
         Ok(lock(&self.nodes[node].1.0).counter)
+    }
+}
+
+impl Pipelined for Openraft {
+    fn write_in_order(
+        &self,
+        node: usize,
+        in_flight_max: usize,
+        commands: impl Iterator<Item = Bytes> + Send,
+    ) -> impl Future<Output = Result<()>> + Send {
+        super::write_in_order(&self.nodes[node].0, in_flight_max, commands.map(Command))
     }
 }
 
