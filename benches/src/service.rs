@@ -6,6 +6,7 @@
 //! | `growth` | the program `growth` |
 //! | `large` | the program `large` |
 //! | `overload` | the program `overload` |
+//! | `interfaces` | `compare interfaces`: each interface on each kind of state |
 //! | `layers` | the clusters for the criterion benchmark `service` |
 //! | `contestant` | the interfaces, settings and checks that all implementations share |
 //! | `replicas` | this library in one process |
@@ -19,7 +20,7 @@
 //! | `raft_engine` | the same with raft-rs and raft-engine |
 //! | `bare_log` | the least that a replicated log can do, in three processes |
 //! | `peers` | the other implementations, with the feature `peers` |
-//! | `load` | concurrent clients, in a closed or an open loop |
+//! | `load` | concurrent clients, in a closed or an open loop, or in a pipeline |
 //! | `network` | a network of function calls |
 //! | `delay` | a long link between processes |
 //! | `process` | the runtime, signals, CPU time and server processes |
@@ -32,6 +33,7 @@ mod delay;
 mod growth;
 mod hosts;
 mod http;
+mod interfaces;
 mod kv;
 mod large;
 mod layers;

@@ -23,6 +23,7 @@ use self::report::{Series, rounded};
 use super::bare_log::BareNode;
 use super::checked_map::CheckedMap;
 use super::hosts::HostNode;
+use super::interfaces::Interfaces;
 use super::threads_node::ThreadsNode;
 use super::{kv, manual, process, sql, system_calls};
 
@@ -34,6 +35,7 @@ Examples:
   TMPDIR=/mnt/ssd compare durable --clients 1,64,1000 --etcd ./etcd --json
   compare large-values --bytes 700,20000 --before ../old/target/release
   compare open-loop --rates 1000,4000 --seconds 5    # enough operations for p99.9
+  compare interfaces --bytes 700                     # each interface on each kind of state
   compare measure this-http durable 256 256 1        # one measurement, as for a profiler";
 
 /// Compares this library with other implementations of consensus.
@@ -111,6 +113,7 @@ pub fn compare() -> Result<ExitCode> {
     // `compare` starts itself with these subcommands: for each measurement, and as a server.
     match std::env::args_os().nth(1).unwrap_or_default().to_str() {
         Some("measure") => measure_once(&Measurement::parse_from(rest))?,
+        Some("interfaces") => process::block_on(Interfaces::parse_from(rest).run())?,
         Some("node" | "certs") => return Ok(Service::new(Node::new(Store::default())).run()),
         Some("checked-map") => {
             return Ok(Service::new(Node::new(CheckedMap::default())).run_with(rest));

@@ -58,13 +58,7 @@ impl Database for OverHttp {
     }
 
     async fn connect(&self) -> Result<Self::Connection> {
-        let socket = connect(&self.leader_address).await?;
-        let stream: Box<dyn Stream> = match &self.tls {
-            Some(tls) => Box::new(tls.connect(socket.peer_addr()?.ip().into(), socket).await?),
-            None => Box::new(socket),
-        };
-        let host = self.leader_address.clone();
-        Ok(Arc::new(Mutex::new(Http { stream, host, sent: Vec::new(), received: BytesMut::new() })))
+        Http::connect(&self.leader_address, self.tls.as_ref()).await
     }
 
     async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
@@ -94,11 +88,37 @@ pub(super) struct Http {
 }
 
 impl Http {
+    pub(super) async fn connect(
+        address: &str,
+        tls: Option<&TlsConnector>,
+    ) -> Result<Arc<Mutex<Http>>> {
+        let socket = connect(address).await?;
+        let stream: Box<dyn Stream> = match tls {
+            Some(tls) => Box::new(tls.connect(socket.peer_addr()?.ip().into(), socket).await?),
+            None => Box::new(socket),
+        };
+        let host = address.to_owned();
+        Ok(Arc::new(Mutex::new(Http { stream, host, sent: Vec::new(), received: BytesMut::new() })))
+    }
+
     /// `route` is the method, a space, and the path up to the key.
     pub(super) async fn call(&mut self, route: &str, key: &str, body: &[u8]) -> Result<Bytes> {
+        self.call_once(route, key, None, body).await
+    }
+
+    pub(super) async fn call_once(
+        &mut self,
+        route: &str,
+        key: &str,
+        idempotency_key: Option<&str>,
+        body: &[u8],
+    ) -> Result<Bytes> {
         let Http { stream, host, sent, received } = self;
         sent.clear();
         write!(sent, "{route}{key} HTTP/1.1\r\nhost: {host}\r\n")?;
+        if let Some(name) = idempotency_key {
+            write!(sent, "idempotency-key: {name}\r\n")?;
+        }
         if !body.is_empty() {
             write!(sent, "content-length: {}\r\n", body.len())?;
         }
