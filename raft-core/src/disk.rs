@@ -208,6 +208,20 @@ impl Node {
         effects.write = Some(Write { id, reset, compact, entries, hard_state });
     }
 
+    /// Evicts the entries that the state machine and all followers have, so that the allocator reuses their memory
+    /// at once. The newest ones stay, because a follower may lack them after an election.
+    fn evict_unneeded(&mut self) {
+        let bytes_max = self.options.limits.kept_bytes_max;
+        if self.log.tail_bytes() <= bytes_max {
+            return;
+        }
+        let mut unneeded = self.disk.durable().min(self.applying.handed_out);
+        if let RoleState::Leader(leader) = &self.role {
+            unneeded = leader.peers.iter().map(|peer| peer.matched).fold(unneeded, LogIndex::min);
+        }
+        self.log.evict(unneeded, bytes_max);
+    }
+
     pub(crate) fn persisted(&mut self, write: WriteId) {
         let Some(reset) = self.disk.persisted(write) else {
             self.counters.malformed += 1;
@@ -220,6 +234,7 @@ impl Node {
             self.last_before_damage = EntryId::ZERO;
         }
         self.log.evict(self.disk.durable(), self.options.limits.tail_bytes_max);
+        self.evict_unneeded();
         match self.role {
             RoleState::Candidate(_) => self.own_vote_may_count(),
             RoleState::Leader(_) if self.disk.durable() > self.commit => self.advance_commit(),

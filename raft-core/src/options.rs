@@ -126,7 +126,7 @@ pub struct Limits {
     #[doc(alias("trailing_entries", "trailing_logs"))]
     pub kept_entries_max: usize,
     /// The maximum size in bytes of the trailing entries, which stay in the log although a snapshot
-    /// covers them. Default: 4 MiB.
+    /// covers them. So many bytes also stay in memory when all nodes have them. Default: 4 MiB.
     #[doc(alias = "trailing_bytes")]
     pub kept_bytes_max: usize,
     /// The most bytes of entries in one write. A longer entry is written alone. Default: 8 MiB.

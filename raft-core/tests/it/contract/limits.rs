@@ -312,6 +312,20 @@ fn the_entries_kept_behind_a_snapshot_are_limited_in_bytes() {
 }
 
 #[test]
+fn leader_evicts_entries_once_all_followers_have_them() {
+    let mut leader = Replica::leader_with(|limits| limits.kept_bytes_max = 2 * COST);
+    let mut propose_and_acknowledge = |followers: &[u64], count| {
+        (0..count).for_each(|_| propose_at_once(&mut leader, 1));
+        leader.acknowledge_up_to(followers, leader.node.last().index.0);
+        propose_at_once(&mut leader, 1);
+        leader.persist_all();
+        leader.node.tail_bytes()
+    };
+    assert!(propose_and_acknowledge(&[2], 8) >= 9 * COST);
+    assert_eq!(propose_and_acknowledge(&[2, 3], 0), 2 * COST);
+}
+
+#[test]
 fn a_write_is_limited_in_bytes_and_the_next_one_goes_on() {
     let mut leader = Replica::leader_with(|limits| limits.write_bytes_max = 2 * COST);
     propose_at_once(&mut leader, 5);
