@@ -208,7 +208,7 @@ impl Runtime for LaneRuntime {
 
     fn spawn_job(&self, job: Job, work: Work) {
         let pool = match job {
-            Job::Apply => &self.pools.commands,
+            Job::Apply | Job::BriefApply => &self.pools.commands,
             Job::Query => &self.pools.queries,
             Job::BuildSnapshot
             | Job::OpenSnapshot

@@ -5,8 +5,10 @@
 //! thread switch.
 //!
 //! A task may call user code that blocks, or many tasks may need the CPU at once. Neither must stop the
-//! heartbeats. So if a round lasts too long, a *standby* thread takes over the loop. For a while after that,
-//! each ready task runs on a thread of its own.
+//! heartbeats. So if a round lasts too long, a *standby* thread takes over the loop. If its first round lasts
+//! too long as well, each ready task runs on a thread of its own for a while. One long round is not enough for
+//! that, because a busy computer often causes one. Dozens of new threads, each with new memory, would then cause
+//! the next long round.
 //!
 //! Each thread that runs the loop has a number, its *generation*, and only the thread of the current
 //! generation may continue. A takeover increases the current generation, which the old thread checks after
@@ -49,7 +51,7 @@ const ROUND_MAX: Duration = Duration::from_millis(10);
 /// Replaces [`ROUND_MAX`] after [`EventLoop::expect_long_rounds`].
 const LONG_ROUND_MAX: Duration = Duration::from_millis(50);
 
-/// How long the tasks run on separate threads after the standby thread has taken over.
+/// How long the tasks run on separate threads after two takeovers in a row.
 const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
 
 /// The pause before the next attempt to start the standby thread.
@@ -90,6 +92,8 @@ struct State {
     progress: u64,
     /// Whether the standby thread sleeps until the next round begins.
     is_standby_parked: bool,
+    /// Whether no round has ended since the latest takeover.
+    is_taken_over: bool,
     /// Set by [`EventLoop::expect_long_rounds`].
     has_long_rounds: bool,
     /// The [`Job::LoneWrite`] that the loop's thread carries out once its tasks are idle.
@@ -174,6 +178,10 @@ impl Runtime for EventLoop {
     }
 
     fn spawn_job(&self, job: Job, work: Box<dyn FnOnce() + Send>) {
+        if job == Job::BriefApply {
+            // This task is not the driver's. So if the machine blocks, the standby thread keeps the driver running.
+            return self.spawn(job.name(), Box::pin(async move { work() }));
+        }
         if job != Job::LoneWrite {
             return self.spawn_blocking(job.name(), work);
         }
@@ -378,9 +386,12 @@ impl Shared {
         }
         state.phase = Phase::Awake;
         state.generation = generation + 1;
+        let is_repeated = mem::replace(&mut state.is_taken_over, true);
         drop(state);
         let _abort = self.abort_on_drop(generation + 1);
-        self.run(generation + 1, self.timer.now() + THREAD_PER_TASK_FOR);
+        let threads_until =
+            if is_repeated { self.timer.now() + THREAD_PER_TASK_FOR } else { Duration::ZERO };
+        self.run(generation + 1, threads_until);
     }
 
     /// Returns a guard that stops the loop and drops all tasks if this generation's thread fails or cannot
@@ -414,6 +425,7 @@ impl Shared {
 
 /// Returns the phase after a round. The loop may wait only if it has no work left.
 fn end_round(mut state: MutexGuard<'_, State>) -> Phase {
+    state.is_taken_over = false;
     let is_idle = state.ready.is_empty() && state.lone_write.is_none();
     state.phase = if is_idle { Phase::Waiting } else { Phase::Awake };
     state.phase

@@ -13,6 +13,8 @@ use super::{Runtime, Unfinished, with_result};
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Job {
     Apply,
+    /// An apply that will probably take less time than the wake-up of a thread.
+    BriefApply,
     Query,
     BuildSnapshot,
     OpenSnapshot,
@@ -31,7 +33,7 @@ impl Job {
     /// Returns the name for [`Runtime::spawn_blocking`].
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Job::Apply => "apply",
+            Job::Apply | Job::BriefApply => "apply",
             Job::Query => "query",
             Job::BuildSnapshot => "snapshot",
             Job::OpenSnapshot => "open snapshot",

@@ -116,10 +116,49 @@ fn blocked_tasks_stop_neither_sockets_nor_timers() {
 #[test]
 fn tasks_run_on_the_loop_if_they_get_no_thread() {
     let event_loop = without("task");
+    let all = Arc::new(Barrier::new(4));
+    let wait = |all: Arc<Barrier>| spawn(&event_loop, async move { all.wait() });
+    for ended in [(); 4].map(|()| wait(Arc::clone(&all))) {
+        ended.recv_timeout(HANG).unwrap();
+    }
+}
+
+#[test]
+fn one_long_round_gives_no_task_a_thread() {
+    let (started, threads) = channel();
+    let hooked = Hooked::new(Arc::new(ThreadRuntime::new())).on_work(move |name, work| {
+        let _ = started.send(name.to_owned());
+        Some(work)
+    });
+    let event_loop = EventLoop::new(Arc::new(hooked)).unwrap();
     let (sender, receiver) = channel();
-    let blocked = spawn(&event_loop, async move { receiver.recv() });
-    spawn(&event_loop, async move { sender.send(7) });
+    let other = event_loop.clone();
+    let blocked = spawn(&event_loop, async move {
+        spawn(&other, async move { sender.send(7) });
+        receiver.recv()
+    });
     assert_eq!(blocked.recv_timeout(HANG), Ok(Ok(7)));
+    // A slow computer may cause further takeovers, and each starts a standby thread.
+    let mut until_third_standby = threads.try_iter().scan(0, |count, name| {
+        *count += usize::from(name == "standby");
+        (*count < 3).then_some(name)
+    });
+    assert!(!until_third_standby.any(|name| name == "task"));
+}
+
+#[test]
+fn brief_apply_needs_no_thread_and_may_block() {
+    let event_loop = without("apply");
+    let (go_on, may_go_on) = channel();
+    let (has_begun, begun) = oneshot::channel();
+    let (has_ended, ended) = channel();
+    spawn(&event_loop, begun.map(move |_| go_on.send(7)));
+    let apply = move || {
+        has_begun.send(()).unwrap();
+        has_ended.send(may_go_on.recv()).unwrap();
+    };
+    event_loop.spawn_job(Job::BriefApply, Box::new(apply));
+    assert_eq!(ended.recv_timeout(HANG), Ok(Ok(7)));
 }
 
 #[test]
