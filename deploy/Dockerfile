@@ -7,7 +7,7 @@ FROM rust:1.100-bookworm AS build
 # The name of the program, and that of its package.
 ARG PROGRAM=kv-example
 ARG PACKAGE=$PROGRAM
-# Cargo features, such as `cloud` for object stores.
+# Cargo features, such as `raft-service/cloud` for backups in object stores. MapReduce's buckets need its own `cloud`.
 ARG FEATURES=""
 ENV CARGO_PROFILE_RELEASE_STRIP=debuginfo
 WORKDIR /src

@@ -127,7 +127,7 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     let backup = || run(&["backup", "--data", &data, "--to", &url]);
     if !cfg!(feature = "cloud") {
         let both = [backup(), restore(&url, &data, &members)];
-        return both.iter().for_each(|ran| ran.fails(2, &["--features cloud"]));
+        return both.iter().for_each(|ran| ran.fails(2, &["--features raft-service/cloud"]));
     }
     let new = format!("{data}-new");
     restore(&url, &new, &members).fails(2, &[&url, "no complete backup"]);

@@ -49,7 +49,7 @@ Exit code 0 means that --to holds a complete backup: the command has read its co
 object store, it has verified the copy before the upload, and the store lists every file with the right size. With --plain, \
 the file was converted from such a verified copy. Of two backups to one directory or URL, at most one succeeds.
 
-An object store needs a program that was built with --features cloud, and credentials in the variables that \
+An object store needs a program that was built with --features raft-service/cloud, and credentials in the variables that \
 docs/backup-reference.md lists. The backup passes through the directory TMPDIR, which must have room for it. If the store fails or \
 cannot be reached, the command warns, and repeats each request for up to 10 minutes.
 

@@ -11,7 +11,7 @@ pub(crate) enum Bucket {}
 impl Bucket {
     pub(crate) fn open(url: &str) -> Result<Bucket, Failure> {
         Err(Failure::environment(format!(
-            "{url}: for an object store, build the program with --features cloud"
+            "{url}: for an object store, build the program with --features raft-service/cloud"
         )))
     }
 
