@@ -1,4 +1,4 @@
-//! Situations in which other systems with many groups have failed. `docs/internals/testing.md` lists all of them.
+//! Situations in which other systems with many groups have failed.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
