@@ -70,6 +70,8 @@ struct State {
     telling: Option<LieState>,
     /// See [`Disk::set_destroys_sectors`].
     destroys_sectors: bool,
+    /// Whether [`FileSystem::rename_to_reuse`] can succeed. It does so only on some real file systems.
+    reuses_files: bool,
     /// The inode of the latest write.
     last_written: u64,
     counters: DiskCounters,
@@ -95,6 +97,7 @@ impl Disk {
             faults: Faults::default(),
             telling: None,
             destroys_sectors: false,
+            reuses_files: false,
             last_written: 0,
             counters: DiskCounters::default(),
             time_random: random.fork("time"),
@@ -289,6 +292,10 @@ impl Disk {
     /// Lets one disk in three destroy sectors. The others keep more combinations of unsynced changes.
     pub(crate) fn draw_destroyed_sectors(&self, random: &mut Random) {
         self.set_destroys_sectors(random.index(3) == 0);
+    }
+
+    pub(crate) fn set_reuses_files(&self, reuses: bool) {
+        self.lock().reuses_files = reuses;
     }
 
     /// Returns the total length of all files that have a name or are open, in bytes.

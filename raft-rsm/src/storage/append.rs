@@ -35,7 +35,8 @@
 //! system. So a log extends its file by many zeroes at once, and later records overwrite them. This
 //! preallocation is only an optimization: a starting node never mistakes the zeroes for a record, and a write
 //! succeeds even if they do not fit on the disk. Long records get no preallocation, because writing each byte
-//! twice would take longer than the journal commit.
+//! twice would take longer than the journal commit. The one exception to this section's rule is a reused file of a single
+//! node, which needs no zeroes: see `wal/old_bytes.rs`.
 //!
 //! The two logs write zeroes under different conditions. On a single node, the zeroed space must be at least
 //! four times as long as the current record, and records must be short on average. A host writes zeroes only

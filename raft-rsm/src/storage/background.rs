@@ -126,8 +126,8 @@ impl Freeing {
     }
 }
 
-/// Removes a snapshot that a newer one has replaced, and frees its space on another thread. A crash may bring a
-/// part of the file back, which does no harm beside the newer snapshot.
+/// Removes a snapshot that a newer one has replaced, or a temporary file, and frees its space on another thread. A
+/// crash may bring a part of the file back, which does no harm beside the newer snapshot.
 pub(crate) fn remove_old_snapshot(env: &Env, path: &Path) -> io::Result<()> {
     if let Some(file) = env.fs.unlink_to_free(path)? {
         let mut freeing = Freeing::beside(&env.log_traffic);

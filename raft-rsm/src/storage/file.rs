@@ -79,7 +79,7 @@ impl FileStorageOptions {
 /// is refused.
 ///
 /// [`Storage::check`] notices if the directory or one of its files was removed, renamed, truncated or
-/// replaced.
+/// replaced. From its first call on, the storage also reuses old files, and later calls free those that stay unused.
 ///
 /// From the first call of [`Storage::room_bytes`] on, the storage keeps a reserve of disk space. A
 /// write that finds the disk full then uses the reserve, and waits if that is not enough.
@@ -116,6 +116,7 @@ impl Inner {
     fn check(&self) -> Result<(), StorageError> {
         file_check::data_dir(self.fs.as_ref(), &self.dir, self.lock_file.as_deref())?;
         self.wal.check()?;
+        self.wal.used.check();
         StateFolder::new(Arc::clone(&self.fs), &self.dir.path).check(&self.has_database)?;
         self.snapshots.check()
     }
@@ -283,9 +284,9 @@ impl FileStorage {
         let wal = reserve::at_start(env, || Wal::open(env, &dir.path, &dir.owner, replay.take()))?;
         let lost = Mutex::new(dir.owner.lost);
         let dir = Arc::new(dir);
-        let open_snapshots = || Snapshots::open(env, Arc::clone(&dir));
+        let open_snapshots = || Snapshots::open(env, Arc::clone(&dir), Arc::clone(&wal.used));
         let snapshots = Arc::new(reserve::at_start(env, open_snapshots)?);
-        let reserve = Arc::new(Reserve::new(env, Arc::clone(&wal.spare)));
+        let reserve = Arc::new(Reserve::new(env, Arc::clone(&wal.spare), Arc::clone(&wal.used)));
         let lock_file = fs.open(&dir.path.join(data_dir::LOCK)).ok();
         let fs = Arc::clone(fs);
         let has_database = AtomicBool::new(false);

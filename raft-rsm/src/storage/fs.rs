@@ -73,6 +73,17 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
         self.remove(path).map(|()| None)
     }
 
+    /// Like [`FileSystem::rename`], for an old segment or snapshot that the caller wants to overwrite. Returns
+    /// `false`, and changes nothing, unless the file surely has no other name and is not open. Default: returns
+    /// `false`, so that a node reuses no files.
+    ///
+    /// # Errors
+    /// Any error of the operating system.
+    fn rename_to_reuse(&self, from: &Path, to: &Path) -> io::Result<bool> {
+        let _ = (from, to);
+        Ok(false)
+    }
+
     /// Returns the names of all files and directories in a directory, sorted.
     ///
     /// # Errors
@@ -312,6 +323,10 @@ impl FileSystem for StdFileSystem {
         unlinked::unlink(path, self.available_bytes(path).unwrap_or(0))
     }
 
+    fn rename_to_reuse(&self, from: &Path, to: &Path) -> io::Result<bool> {
+        unlinked::rename_to_reuse(from, to)
+    }
+
     fn remove_all(&self, dir: &Path) -> io::Result<()> {
         fs::remove_dir_all(dir)
     }
@@ -521,19 +536,23 @@ impl File for StdFile {
         Ok(self.file.metadata()?.len())
     }
 
-    #[cfg(unix)]
     fn is_at(&self, path: &Path) -> io::Result<bool> {
-        use std::os::unix::fs::MetadataExt;
-        // While a file is open, no other file can get its inode number.
-        let named = fs::metadata(path)?;
-        let own = self.file.metadata()?;
-        Ok((named.dev(), named.ino()) == (own.dev(), own.ino()))
+        is_at(&self.file, path)
     }
+}
 
-    #[cfg(not(unix))]
-    fn is_at(&self, path: &Path) -> io::Result<bool> {
-        Ok(fs::metadata(path)?.is_file())
-    }
+#[cfg(unix)]
+fn is_at(file: &fs::File, path: &Path) -> io::Result<bool> {
+    use std::os::unix::fs::MetadataExt;
+    // While a file is open, no other file can get its inode number.
+    let named = fs::metadata(path)?;
+    let own = file.metadata()?;
+    Ok((named.dev(), named.ino()) == (own.dev(), own.ino()))
+}
+
+#[cfg(not(unix))]
+fn is_at(_: &fs::File, path: &Path) -> io::Result<bool> {
+    Ok(fs::metadata(path)?.is_file())
 }
 
 /// The operating system releases the lock when the file is closed.

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex};
 use super::data_dir::{LOG, SNAPSHOTS};
 use super::file_check::starts_with;
 use super::fs::{File, FileSystem};
+use super::reuse::UsedFiles;
 use super::wal::{self, Spare};
 use super::{Env, StorageError, snapshots};
 use crate::error::is_full;
@@ -31,6 +32,8 @@ pub(super) struct Reserve {
     /// The preallocated file for the log's next segment. On a full disk, the node empties this file before it
     /// shrinks the reserve.
     spare: Arc<Spare>,
+    /// These files give way even earlier.
+    used: Arc<UsedFiles>,
     /// The full size of the reserve, in bytes. The file is smaller while some of the reserve is in use.
     bytes: u64,
     state: Mutex<State>,
@@ -48,10 +51,10 @@ struct State {
 }
 
 impl Reserve {
-    pub(super) fn new(env: &Env, spare: Arc<Spare>) -> Reserve {
+    pub(super) fn new(env: &Env, spare: Arc<Spare>, used: Arc<UsedFiles>) -> Reserve {
         let fs = Arc::clone(&env.fs);
         let dir = env.options.dir.clone();
-        Reserve { fs, dir, spare, bytes: reserve_bytes(env), state: Mutex::default() }
+        Reserve { fs, dir, spare, used, bytes: reserve_bytes(env), state: Mutex::default() }
     }
 
     pub(super) fn is_watched(&self) -> bool {
@@ -63,6 +66,7 @@ impl Reserve {
     pub(super) fn room_bytes(&self) -> u64 {
         let mut state = lock(&self.state);
         state.is_watched = true;
+        self.used.discard_if_room_is_short();
         // The free space minus a margin as large as the reserve. The margin is for the zeroes with which the
         // log preallocates its file, and for the file system's own data.
         let room =
@@ -116,7 +120,7 @@ impl Reserve {
     /// left. The function does not free all of the reserve at once, because another program may take the
     /// freed space before the log uses it.
     pub(super) fn release(&self) -> bool {
-        if self.spare.discard() {
+        if self.used.discard() || self.spare.discard() {
             return true;
         }
         let mut state = lock(&self.state);

@@ -13,14 +13,15 @@ use std::sync::{Arc, Mutex};
 
 use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
-use self::image::ImageReader;
 pub(crate) use self::image::ImageWriter;
+use self::image::{ImageReader, TRAILER_BYTES};
 use super::background::{LogTraffic, remove_old_snapshot};
 use super::data_dir::{DataDir, SNAPSHOTS, STATE, create_dirs};
 use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
+use super::reuse::{Kind, UsedFiles};
 use super::{Env, SnapshotReader, SnapshotWriter, StorageError};
-use crate::codec::image::STUB_BYTES;
+use crate::codec::image::{ImageHeader, STUB_BYTES};
 use crate::sync::lock;
 use crate::with_causes;
 
@@ -38,11 +39,16 @@ pub(super) struct Snapshots {
     newest: Mutex<Option<SnapshotMeta>>,
     /// The number in the name of the next temporary file.
     temporaries: AtomicU64,
+    used: Arc<UsedFiles>,
 }
 
 impl Snapshots {
     /// Finds the newest complete snapshot, and removes older ones and unfinished files.
-    pub(super) fn open(env: &Env, data_dir: Arc<DataDir>) -> Result<Snapshots, StorageError> {
+    pub(super) fn open(
+        env: &Env,
+        data_dir: Arc<DataDir>,
+        used: Arc<UsedFiles>,
+    ) -> Result<Snapshots, StorageError> {
         let fs = &env.fs;
         let dir = data_dir.path.join(SNAPSHOTS);
         if fs.list(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
@@ -53,7 +59,7 @@ impl Snapshots {
         let newest = Mutex::new(None);
         let temporaries = AtomicU64::new(0);
         let snapshots =
-            Snapshots { env: env.clone(), dir, _data_dir: data_dir, newest, temporaries };
+            Snapshots { env: env.clone(), dir, _data_dir: data_dir, newest, temporaries, used };
         let names = snapshots.list()?;
         for name in names.iter().filter(|name| is_temporary(name)) {
             let path = snapshots.dir.join(name);
@@ -83,13 +89,22 @@ impl Snapshots {
         meta: SnapshotMeta,
         is_received: bool,
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
-        let temporary = self.dir.join(format!("{number}{TEMPORARY_SUFFIX}"));
-        let file =
-            self.env.fs.create(&temporary).map_err(StorageError::io("create", &temporary))?;
-        let image = ImageWriter::new(file, is_received, &self.env.log_traffic);
+        let writer = |file| ImageWriter::new(file, is_received, &self.env.log_traffic);
+        let (image, temporary) = match self.used.take(Kind::Snapshot) {
+            Some((file, used)) => (writer(file).over_old_bytes(used.bytes), used.path),
+            None => {
+                let path = self.next_temporary();
+                let file = self.env.fs.create(&path).map_err(StorageError::io("create", &path))?;
+                (writer(file), path)
+            }
+        };
         let unfinished = Unfinished { snapshots: self.clone(), temporary, renamed: false };
-        Ok(Box::new(Writer { image, meta, unfinished }))
+        Ok(Box::new(Writer { image, front: Vec::new(), meta, unfinished }))
+    }
+
+    fn next_temporary(&self) -> PathBuf {
+        let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
+        self.dir.join(format!("{number}{TEMPORARY_SUFFIX}"))
     }
 
     /// See [`super::Storage::open_snapshot`].
@@ -116,10 +131,24 @@ impl Snapshots {
         for name in self.list()? {
             if id(&name).is_some_and(|id| id != newest && id.index <= newest.index) {
                 let path = self.dir.join(name);
+                if self.keep_for_reuse(&path, newest)? {
+                    continue;
+                }
                 remove_old_snapshot(&self.env, &path).map_err(StorageError::io("remove", &path))?;
             }
         }
         Ok(())
+    }
+
+    fn keep_for_reuse(&self, old: &Path, newest: EntryId) -> Result<bool, StorageError> {
+        let bytes = |path: &Path| self.env.fs.len_bytes(path).unwrap_or(0);
+        // The trailer goes, so that a program that is still copying the file cannot end up with a valid snapshot.
+        let kept = bytes(old).saturating_sub(TRAILER_BYTES as u64);
+        // A much shorter snapshot, such as a stub, would have to free most of the file in one step.
+        if kept == 0 || kept / 2 > bytes(&self.path(newest)) {
+            return Ok(false);
+        }
+        self.used.keep(Kind::Snapshot, (old, self.next_temporary()), kept, |_| Ok(Vec::new()))
     }
 
     fn list(&self) -> Result<Vec<String>, StorageError> {
@@ -248,13 +277,17 @@ pub(crate) fn id(of: &str) -> Option<EntryId> {
 
 struct Writer {
     image: ImageWriter,
+    /// The first bytes of the image, which name the version of the library in force.
+    front: Vec<u8>,
     meta: SnapshotMeta,
     unfinished: Unfinished,
 }
 
 impl io::Write for Writer {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.image.write(data)
+        let taken = self.image.write(data)?;
+        self.front.extend(data[..taken].iter().take(ImageHeader::FRONT_BYTES - self.front.len()));
+        Ok(taken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -270,7 +303,7 @@ impl SnapshotWriter for Writer {
 
 impl Writer {
     fn make_durable(self) -> Result<(), StorageError> {
-        let Writer { image, meta, mut unfinished } = self;
+        let Writer { image, front, meta, mut unfinished } = self;
         image.finish(&unfinished.temporary, &meta)?;
         let snapshots = unfinished.snapshots.clone();
         let mut newest = lock(&snapshots.newest);
@@ -285,6 +318,7 @@ impl Writer {
         snapshots.env.fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
         let last = meta.last;
         *newest = Some(meta);
+        snapshots.used.library_is_in_force(ImageHeader::library_of(&front));
         snapshots.remove_before(last)
     }
 }

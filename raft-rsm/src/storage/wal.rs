@@ -13,6 +13,7 @@
 //! | `segment.rs` | the binary form of a segment, and its creation |
 //! | `sync_marker.rs` | the file that names the last synced record |
 //! | `spare.rs` | prepares the file of the next segment |
+//! | `old_bytes.rs` | the old bytes in a segment whose file is reused |
 //! | `removal.rs` | removes old segments |
 //! | `packing.rs` | removes the padding from full segments |
 //! | `positions.rs` | the position of each entry on the disk |
@@ -24,6 +25,7 @@
 
 mod damage;
 mod file_check;
+mod old_bytes;
 mod packing;
 mod positions;
 mod reader;
@@ -55,6 +57,7 @@ use super::data_dir::{LOG, Owner};
 use super::fs::{File, FileSystem};
 use super::log_state::LogState;
 use super::reserve::BLOCK_BYTES;
+use super::reuse::{Kind, UsedFiles};
 use super::{Env, FileStorageOptions, StorageError};
 use crate::identity::Identity;
 use crate::runtime::Runtime;
@@ -75,9 +78,15 @@ const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 /// `segment_bytes` would give each record a file of its own.
 const PADDED_SEGMENT_BYTES_MIN: u64 = 16 * BLOCK_BYTES;
 
+/// The length at which a segment is full, including its padding.
+fn padded_segment_bytes(options: &FileStorageOptions) -> u64 {
+    options.segment_bytes.max(PADDED_SEGMENT_BYTES_MIN)
+}
+
 pub(super) struct Wal {
     pub(super) reader: Arc<LogReader>,
     pub(super) spare: Arc<Spare>,
+    pub(super) used: Arc<UsedFiles>,
     removal: Arc<Removal>,
     env: Env,
     /// The state that only writers use. The lock is held for a whole write, including the sync.
@@ -91,8 +100,10 @@ struct Writer {
     last: LastRecord,
     /// The value of `last` at the previous call of [`Wal::check`].
     checked: Option<LastRecord>,
-    /// The length of the file, in bytes. The bytes after the last record are zeroes.
+    /// The length of the file, in bytes. The bytes after the last record are zeroes, or else old bytes.
     allocated: u64,
+    /// `Some` while old bytes follow the last record: the number of checks since the segment began.
+    old_bytes_checks: Option<u32>,
     appended: Appended,
     next_sequence: u64,
     marker: MarkerFile,
@@ -148,7 +159,7 @@ impl Wal {
         identity: &Identity,
         state: &LogState,
     ) -> Result<(), StorageError> {
-        let created = segment::create(fs, runtime, dir, identity, (1, 1), state, None);
+        let created = segment::create(fs, runtime, dir, identity, (1, 1), state, (None, &[]));
         created.map(|_| ()).map_err(AppendError::into_cause)
     }
 
@@ -183,6 +194,7 @@ impl Wal {
             file: tail.file,
             path: tail.path,
             allocated,
+            old_bytes_checks: None,
             appended: Appended::default(),
             next_sequence: marker.sequence + 1,
             marker: MarkerFile::open(fs.as_ref(), &dir, owner.identity.incarnation, marker)?,
@@ -195,10 +207,12 @@ impl Wal {
             // The option may be larger than the memory. The log does not preallocate more than 64 MiB at once.
             zeroes: vec![0; env.options.preallocate_bytes.min(64 << 20).try_into().unwrap_or(0)],
         };
-        let removal = Removal::new(env, dir, *numbers.first().unwrap_or(&writer.last.segment));
+        let used = UsedFiles::new(env);
+        let oldest = *numbers.first().unwrap_or(&writer.last.segment);
+        let removal = Removal::new(env, dir, Arc::clone(&used), oldest);
         let spare = Arc::default();
         let writer = Mutex::new(writer);
-        Ok(Wal { reader, removal, spare, env: env.clone(), writer })
+        Ok(Wal { reader, removal, spare, used, env: env.clone(), writer })
     }
 
     /// Starts the task that syncs the sync marker, and lets other threads prepare and remove segments.
@@ -212,13 +226,8 @@ impl Wal {
         self.pack_if_due(&writer)
     }
 
-    /// The length at which a segment is full, including its padding.
-    fn padded_segment_bytes(&self) -> u64 {
-        self.env.options.segment_bytes.max(PADDED_SEGMENT_BYTES_MIN)
-    }
-
     fn pack_if_due(&self, writer: &Writer) -> Result<(), StorageError> {
-        let segment_bytes = self.padded_segment_bytes();
+        let segment_bytes = padded_segment_bytes(&self.env.options);
         if self.reader.next_to_pack(segment_bytes).is_none() {
             return Ok(());
         }
@@ -340,11 +349,12 @@ impl Wal {
 
     fn begin_spare_if_due(&self, writer: &Writer) {
         let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = self.env.options;
-        let is_half_full = writer.last.end >= self.padded_segment_bytes() / 2
+        let is_half_full = writer.last.end >= padded_segment_bytes(&self.env.options) / 2
             || writer.last.packed_bytes() >= segment_bytes / 2;
         if writer.has_background_work
             && is_half_full
             && writer.appended.are_short(preallocate_bytes)
+            && !self.used.has(Kind::Segment)
         {
             self.spare.begin(&self.env, &self.reader.dir);
         }
@@ -352,22 +362,31 @@ impl Wal {
 
     /// Begins a new segment if the current one has reached `segment_bytes`, or ends within a block.
     fn roll_if_due(&self, writer: &mut Writer) -> Result<(), AppendError> {
-        let is_full = writer.last.end >= self.padded_segment_bytes()
+        let is_full = writer.last.end >= padded_segment_bytes(&self.env.options)
             || writer.last.packed_bytes() >= self.env.options.segment_bytes;
         let can_append = !is_full && append::begins_block(writer.last.end);
-        if can_append || writer.is_torn {
+        if can_append || writer.is_torn || writer.old_bytes_checks.is_some() {
             return Ok(());
         }
-        let (file, path, first) = segment::create(
+        let zeroed = self.spare.take();
+        let (file, used) =
+            zeroed.is_none().then(|| self.used.take(Kind::Segment)).flatten().unzip();
+        let spare = zeroed.or(file.zip(used.as_ref().map(|used| used.path.clone())));
+        let created = segment::create(
             &*self.env.fs,
             &*self.env.runtime,
             &self.reader.dir,
             &self.reader.owner.identity,
             (writer.last.segment + 1, writer.next_sequence),
             &writer.state,
-            self.spare.take(),
-        )?;
+            (spare, used.as_ref().map_or(&[], |used| &used.checksums)),
+        );
+        if let (Err(_), Some(used)) = (&created, &used) {
+            self.used.remove(&used.path);
+        }
+        let (file, path, first) = created?;
         writer.allocated = file.len_bytes().map_err(StorageError::io("read", &path))?;
+        writer.old_bytes_checks = used.filter(|used| used.bytes > first.end).map(|_| 0);
         let mut view = lock(&self.reader.view);
         view.closed.retain(|record| self.removal.is_needed(record.segment));
         view.closed.push(writer.last);
@@ -404,6 +423,9 @@ impl Wal {
 impl Drop for Wal {
     fn drop(&mut self) {
         self.removal.stop();
+        self.used.close();
+        // If this fails, the next start cuts them off.
+        let _ = lock(&self.writer).cut_old_bytes(u64::MAX);
     }
 }
 
@@ -435,6 +457,7 @@ impl Writer {
                 append::write_parts_at(&*self.file, &long.parts(&self.buffer), offset, &self.path)?
             }
         }
+        self.old_bytes_checks.take_if(|_| end >= self.allocated);
         if end > self.allocated {
             self.allocated = end;
             self.write_zeroes_after(offset..end, options)?;

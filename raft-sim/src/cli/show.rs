@@ -184,6 +184,10 @@ fn counts(counts: &Counts) {
         "  snapshots       {snapshots_stored} stored, {snapshots_installed} installed from a \
          leader, {restores} restores"
     ));
+    line(&format!(
+        "  reused files    {} snapshots, {} segments; {} under write at a power loss",
+        disks.reused_snapshots, disks.reused_segments, disks.reused_at_power_loss
+    ));
     line(&format!("  commands        {applied} applied, counted on each node"));
     line(&format!(
         "  clients         {operations} operations; transmissions: {calls_answered} answered, \

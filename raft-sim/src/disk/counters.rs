@@ -26,6 +26,12 @@ pub struct DiskCounters {
     pub names_undone: u64,
     /// Unsynced renames that a power loss undid. They are part of `names_undone`.
     pub renames_undone: u64,
+    /// Snapshots that were written over an old file.
+    pub reused_snapshots: u64,
+    /// Segments that were begun in an old file.
+    pub reused_segments: u64,
+    /// Files of these two kinds, finished or not, that had unsynced changes at a power loss.
+    pub reused_at_power_loss: u64,
     /// Writes that failed because of [`Disk::fail_next`](super::Disk::fail_next).
     pub failed_writes: u64,
     /// Syncs of files or directories that failed because of `Disk::fail_next`.
@@ -60,6 +66,9 @@ impl DiskCounters {
         self.names_kept += other.names_kept;
         self.names_undone += other.names_undone;
         self.renames_undone += other.renames_undone;
+        self.reused_snapshots += other.reused_snapshots;
+        self.reused_segments += other.reused_segments;
+        self.reused_at_power_loss += other.reused_at_power_loss;
         self.failed_writes += other.failed_writes;
         self.failed_syncs += other.failed_syncs;
         self.failed_others += other.failed_others;

@@ -17,6 +17,10 @@ pub(super) struct Inode {
     acknowledged: VecDeque<usize>,
     /// Whether the file has been synced at least once.
     pub(super) was_synced: bool,
+    /// Whether the file was renamed for reuse, and waits for its new name.
+    pub(super) is_spare: bool,
+    /// Whether the file has got such a new name.
+    pub(super) is_reused: bool,
     /// How many times the file is open.
     pub(super) handles: u32,
     /// Whether the file was removed or replaced. Such a file can be dropped once it is closed and

@@ -85,6 +85,16 @@ impl State {
         Ok(())
     }
 
+    /// Counts a spare file that has got the name `path`.
+    fn count_reuse(&mut self, inode: u64, path: &Path) {
+        let Some(file) = self.inodes.get_mut(&inode).filter(|file| file.is_spare) else { return };
+        file.is_spare = false;
+        file.is_reused = true;
+        let is_segment = path.extension().is_some_and(|it| it == "log");
+        self.counters.reused_segments += u64::from(is_segment);
+        self.counters.reused_snapshots += u64::from(!is_segment);
+    }
+
     /// Records that a file was removed, or replaced by a rename.
     fn removed(&mut self, inode: u64) {
         if let Some(file) = self.inodes.get_mut(&inode) {
@@ -123,8 +133,25 @@ impl FileSystem for Mount {
             }
             let change = NameChange::Rename(inode, name.to_owned());
             state.directory_mut(parent)?.change(change);
+            state.count_reuse(inode, to);
             Ok(())
         })
+    }
+
+    fn rename_to_reuse(&self, from: &Path, to: &Path) -> io::Result<bool> {
+        let state = self.disk.lock();
+        let inode = state.file(from)?;
+        if !state.reuses_files || state.inodes.get(&inode).is_none_or(|file| file.handles > 0) {
+            return Ok(false);
+        }
+        drop(state);
+        self.rename(from, to)?;
+        if let Some(file) = self.disk.lock().inodes.get_mut(&inode) {
+            file.is_spare = true;
+            // A lying disk is honest at the first sync of each segment and snapshot.
+            file.was_synced = false;
+        }
+        Ok(true)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

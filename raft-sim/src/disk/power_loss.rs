@@ -20,6 +20,9 @@ impl State {
         self.counters.power_losses += 1;
         let lie = self.telling.as_ref().map(|telling| telling.lie);
         for (id, inode) in &mut self.inodes {
+            let is_reused = inode.is_reused || inode.is_spare;
+            self.counters.reused_at_power_loss +=
+                u64::from(is_reused && inode.first_unsynced_write().is_some());
             if self.destroys_sectors && *id != self.last_written {
                 inode.take_back();
             }

@@ -2,6 +2,7 @@ mod contents;
 mod faults;
 mod full;
 mod names;
+mod reuse;
 mod storage;
 
 use std::io;

@@ -219,6 +219,8 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
         ("writes torn by a loss of power", counts.disks.unsynced_torn),
         ("writes lost by a loss of power", counts.disks.unsynced_lost),
         ("failed syncs", counts.disks.failed_syncs),
+        ("reused snapshots", counts.disks.reused_snapshots),
+        ("reused segments", counts.disks.reused_segments),
         ("works on stuck disks", counts.disks.stuck_works),
         ("works on full disks", counts.disks.full),
         ("shutdowns", counts.shutdowns),

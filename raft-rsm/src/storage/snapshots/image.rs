@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! blocks of 64 KiB of the image, the last one shorter, each with a checksum (4) after it
-//! meta: SnapshotMeta by postcard
+//! meta: SnapshotMeta by postcard, then the checksum (4) of each block that has overwritten old bytes
 //! trailer, 32 bytes, little-endian
 //!   0  magic              8
 //!   8  format version     4
@@ -13,6 +13,9 @@
 //!
 //! The trailer is at the end of the file, because the length of the image is known only after the whole image
 //! is written. Each block's checksum also covers the block's number, so a misplaced block is detected.
+//!
+//! In a reused file, a write that the disk has lost leaves old blocks, whose checksums are right. So the meta repeats
+//! the checksums of the new blocks. Earlier releases ignore them.
 
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -30,7 +33,7 @@ const BLOCK_BYTES: usize = 64 * 1024;
 const CHECKSUM_BYTES: usize = 4;
 const MAGIC: [u8; 8] = *b"raftsnap";
 const FORMAT_VERSION: u32 = 2;
-const TRAILER_BYTES: usize = 32;
+pub(super) const TRAILER_BYTES: usize = 32;
 /// The maximum length of the encoded [`SnapshotMeta`], in bytes. Even the largest cluster needs
 /// less, so a greater length in a file means that the file is damaged.
 const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -95,6 +98,10 @@ pub(crate) struct ImageWriter {
     block: Vec<u8>,
     /// Whether a part of the image could not be written.
     failed: bool,
+    /// The length that the file had at first.
+    old_bytes: u64,
+    /// The checksums of the blocks that begin within `old_bytes`.
+    checksums: Vec<u8>,
 }
 
 impl ImageWriter {
@@ -110,7 +117,14 @@ impl ImageWriter {
             syncs,
             block: Vec::with_capacity(BLOCK_BYTES + CHECKSUM_BYTES),
             failed: false,
+            old_bytes: 0,
+            checksums: Vec::new(),
         }
+    }
+
+    /// For a reused file that has this length.
+    pub(super) fn over_old_bytes(self, old_bytes: u64) -> ImageWriter {
+        ImageWriter { old_bytes, ..self }
     }
 
     fn write_block(&mut self) -> io::Result<()> {
@@ -118,6 +132,9 @@ impl ImageWriter {
         let number = self.image_bytes.saturating_sub(1) / BLOCK_BYTES as u64;
         let checksum = salted_checksum(&self.block, number);
         self.block.extend_from_slice(&checksum.to_le_bytes());
+        if self.written < self.old_bytes {
+            self.checksums.extend_from_slice(&checksum.to_le_bytes());
+        }
         self.file.write_at(&self.block, block_offset(number))?;
         self.written += self.block.len() as u64;
         self.block.clear();
@@ -137,6 +154,7 @@ impl ImageWriter {
         }
         let mut bytes = postcard::to_stdvec(meta)
             .map_err(|error| StorageError::io("write", path)(io::Error::other(error)))?;
+        bytes.extend_from_slice(&self.checksums);
         let meta_bytes = bytes.len();
         let mut trailer = [0; TRAILER_BYTES];
         trailer[0..8].copy_from_slice(&MAGIC);
@@ -147,6 +165,10 @@ impl ImageWriter {
         trailer[12..16].copy_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&trailer);
         self.file.write_at(&bytes, self.written).map_err(StorageError::io("write", path))?;
+        let end = self.written + bytes.len() as u64;
+        if end < self.old_bytes {
+            self.file.set_len(end).map_err(StorageError::io("cut", path))?;
+        }
         self.file.sync().map_err(StorageError::io("sync", path))
     }
 }
@@ -179,6 +201,8 @@ pub(crate) struct ImageReader {
     path: PathBuf,
     meta: SnapshotMeta,
     image_bytes: u64,
+    /// The checksums that the meta repeats for the first blocks.
+    checksums: Vec<u32>,
     position: u64,
     /// The block that was read most recently, with its number.
     block: Option<(u64, Vec<u8>)>,
@@ -195,12 +219,12 @@ impl ImageReader {
         last: EntryId,
     ) -> Result<ImageReader, StorageError> {
         let file_bytes = file.len_bytes().map_err(StorageError::io("read", &path))?;
-        let (meta, image_bytes) = read_trailer(file.as_ref(), &path, file_bytes)?;
+        let (meta, checksums, image_bytes) = read_trailer(file.as_ref(), &path, file_bytes)?;
         if meta.last != last {
             let problem = format!("its last entry is {}, but its name says {last}", meta.last);
             return Err(StorageError::damaged(&path, blocks_bytes(image_bytes), &problem));
         }
-        Ok(ImageReader { file, path, meta, image_bytes, position: 0, block: None })
+        Ok(ImageReader { file, path, meta, image_bytes, checksums, position: 0, block: None })
     }
 
     /// Reads the whole image, and verifies its checksums.
@@ -233,9 +257,13 @@ impl ImageReader {
         if read < data.len() {
             return Err(damaged("the file is shorter than it was"));
         }
-        let mut checksum = &data[len..];
-        if checksum.get_u32_le() != salted_checksum(&data[..len], number) {
+        let checksum = (&data[len..]).get_u32_le();
+        if checksum != salted_checksum(&data[..len], number) {
             return Err(damaged("the checksum of the block is wrong"));
+        }
+        let repeated = usize::try_from(number).ok().and_then(|number| self.checksums.get(number));
+        if repeated.is_some_and(|repeated| *repeated != checksum) {
+            return Err(damaged("the block belongs to an earlier snapshot"));
         }
         data.truncate(len);
         Ok(&self.block.insert((number, data)).1)
@@ -246,7 +274,7 @@ fn read_trailer(
     file: &dyn File,
     path: &Path,
     file_bytes: u64,
-) -> Result<(SnapshotMeta, u64), StorageError> {
+) -> Result<(SnapshotMeta, Vec<u32>, u64), StorageError> {
     let damaged = |offset, problem: &str| StorageError::damaged(path, offset, problem);
     let Some(trailer_offset) = file_bytes.checked_sub(TRAILER_BYTES as u64) else {
         return Err(damaged(0, "it is shorter than any snapshot"));
@@ -275,9 +303,10 @@ fn read_trailer(
     if meta_checksum(&meta, &trailer[16..]) != checksum {
         return Err(damaged(meta_offset, "the checksum of the meta is wrong"));
     }
-    let meta = postcard::from_bytes(&meta)
+    let (meta, rest) = postcard::take_from_bytes(&meta)
         .map_err(|_| damaged(meta_offset, "the meta cannot be decoded"))?;
-    Ok((meta, image_bytes))
+    let checksums = rest.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
+    Ok((meta, checksums, image_bytes))
 }
 
 impl Read for ImageReader {

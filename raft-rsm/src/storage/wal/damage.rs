@@ -80,14 +80,20 @@ impl Replay {
             segment.first_sequence.max(self.marker.map_or(0, |marker| marker.sequence));
         let mut offset = RECORDS_OFFSET;
         while let Some((start, header)) = window.find_header(offset, segment.salt)? {
+            if header.sequence < segment.first_sequence {
+                // This is an old record in a reused file, whose salt happens to be the same.
+                offset = start + 1;
+                continue;
+            }
             offset = start + header.record_bytes();
             let previous = header.sequence.saturating_sub(1);
             let bytes = window.read(start, offset.min(file_bytes) - start)?;
-            if let Ok(record) = decode_record(&header, bytes) {
+            if let Ok(mut record) = decode_record(&header, bytes) {
+                window.old_blocks.append(&mut record.old_blocks);
                 evidence.skip_to(previous, self.marker);
                 evidence.add(record);
-            } else if window.is_zero_from(offset)? {
-                // Only zeroes follow this bad record, so the record may be torn. Its header proves only that
+            } else if window.is_unwritten_from(offset)? {
+                // Nothing was written after this bad record, so the record may be torn. Its header proves only that
                 // the previous record was synced.
                 synced = synced.max(previous);
                 break;

@@ -11,7 +11,7 @@ use super::super::StorageError;
 use super::super::file_check::unchanged;
 use super::super::fs::{File, read_up_to};
 use super::record::{HEADER_BYTES, Header};
-use super::{Wal, segment};
+use super::{Wal, padded_segment_bytes, segment};
 use crate::sync::lock;
 
 /// The position of a record that is, or once was, the last one in its segment.
@@ -43,11 +43,12 @@ impl LastRecord {
 }
 
 impl Wal {
-    /// See [`crate::Storage::check`]. The writer's lock is held only while the sync marker is checked, so the
+    /// See [`crate::Storage::check`]. The writer's lock is held only for the sync marker and for old bytes, so the
     /// other checks do not delay writes.
     pub(in super::super) fn check(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
         writer.marker.check()?;
+        writer.expire_old_bytes(padded_segment_bytes(&self.env.options))?;
         // Suppose that another program has truncated or overwritten the file, and the log has appended to it
         // since. The file then has the last record, but lacks earlier ones. So the check also looks for the
         // record that was the last one at the previous check.
@@ -62,7 +63,8 @@ impl Wal {
         let records = closed.iter().copied().chain(previous).chain([last]);
         let file = Arc::clone(&writer.file);
         let path = writer.path.clone();
-        let allocated = writer.allocated;
+        // Another check may cut old bytes off meanwhile.
+        let allocated = if writer.old_bytes_checks.is_some() { last.end } else { writer.allocated };
         drop(writer);
 
         unchanged(&path, file.is_at(&path))?;

@@ -22,7 +22,8 @@
 //! Padding extends a record to whole blocks (`append.rs` says why). It follows the record's last value in postcard,
 //! where every release ignores further bytes. A write without a reset or a compaction has no such value, so it gets a
 //! *filler*: a compaction up to the start of the log, which changes nothing. A filler's padding begins with the byte
-//! 1. All other bytes of padding are zeroes.
+//! 1. In a reused file, the padding of the state begins with the checksum (4) of each old block: see `old_bytes.rs`.
+//! All other bytes of padding are zeroes.
 //!
 //! The checksum of each header also covers the *salt*, a random number that is chosen for each segment. A
 //! client does not know the salt, so it cannot send a command whose bytes look like a valid record.
@@ -278,11 +279,14 @@ pub(super) fn encode_state(
     sequence: u64,
     salt: u64,
     offset: usize,
+    old_blocks: &[u32],
     out: &mut Vec<u8>,
 ) -> Result<u64, StorageError> {
     encode_stored_state(state, out)?;
-    let padding = append::padding_bytes(offset + out.len());
-    zeroes::resize(out, out.len() + padding);
+    let packed = out.len();
+    out.extend(old_blocks.iter().flat_map(|checksum| checksum.to_le_bytes()));
+    zeroes::resize(out, out.len() + append::padding_bytes(offset + out.len()));
+    let padding = out.len() - packed;
     let mut payload = crc32fast::Hasher::new();
     payload.update(&out[HEADER_BYTES..]);
     let meta_len = out.len() - HEADER_BYTES;
@@ -335,6 +339,8 @@ pub(super) struct Record {
     pub(super) offsets: Vec<u32>,
     /// The length of the padding, including a filler, in bytes.
     pub(super) padding: u64,
+    /// In the first record of a reused file: the checksum that each block had before.
+    pub(super) old_blocks: Vec<u32>,
 }
 
 /// Decodes the whole record in `bytes`, and verifies all of its checksums. The caller has decoded
@@ -380,7 +386,17 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
     }
     let (meta, padding) =
         decode_meta(meta).ok_or_else(|| at(HEADER_BYTES, "the meta cannot be decoded"))?;
-    Ok(Record { meta, entries, configurations, offsets, padding: padding as u64 })
+    let old_blocks = match meta {
+        Meta::State(_) => decode_old_blocks(&bytes[entries_offset - padding..entries_offset]),
+        Meta::Write { .. } => Vec::new(),
+    };
+    Ok(Record { meta, entries, configurations, offsets, padding: padding as u64, old_blocks })
+}
+
+/// The list has no length. If the real last checksum is 0, it is taken for padding, and its block counts as written.
+fn decode_old_blocks(padding: &[u8]) -> Vec<u32> {
+    let count = zeroes::trim_end(padding).len().div_ceil(size_of::<u32>());
+    padding.as_chunks().0.iter().take(count).copied().map(u32::from_le_bytes).collect()
 }
 
 /// Verifies the checksum of the entry at the front of `bytes`. Other data may follow the entry. Returns the

@@ -9,17 +9,18 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::super::background::{Freeing, LogTraffic};
-use super::super::fs::FileSystem;
+use super::super::background::Freeing;
+use super::super::fs::unlinked::Unlinked;
+use super::super::reuse::UsedFiles;
 use super::super::{Env, StorageError};
-use super::segment;
+use super::{old_bytes, segment};
 use crate::runtime::Runtime;
 use crate::sync::lock;
 
 pub(super) struct Removal {
-    fs: Arc<dyn FileSystem>,
+    env: Env,
     dir: PathBuf,
-    log_traffic: LogTraffic,
+    used: Arc<UsedFiles>,
     /// The number of the oldest segment, or `None` after an error. The mutex is held during a removal.
     oldest: Mutex<Option<u64>>,
     /// The number of the first segment that must stay.
@@ -31,11 +32,11 @@ pub(super) struct Removal {
 }
 
 impl Removal {
-    pub(super) fn new(env: &Env, dir: PathBuf, oldest: u64) -> Arc<Removal> {
+    pub(super) fn new(env: &Env, dir: PathBuf, used: Arc<UsedFiles>, oldest: u64) -> Arc<Removal> {
         Arc::new(Removal {
-            fs: Arc::clone(&env.fs),
-            log_traffic: env.log_traffic.clone(),
+            env: env.clone(),
             dir,
+            used,
             oldest: Mutex::new(Some(oldest)),
             needed: AtomicU64::new(oldest),
             is_stopped: AtomicBool::new(false),
@@ -57,7 +58,7 @@ impl Removal {
         let removal = Arc::clone(self);
         runtime.spawn_blocking(
             "remove segments",
-            Box::new(move || removal.remove(Some(Freeing::beside(&removal.log_traffic)))),
+            Box::new(move || removal.remove(Some(Freeing::beside(&removal.env.log_traffic)))),
         );
         Ok(())
     }
@@ -97,13 +98,20 @@ impl Removal {
         }
     }
 
-    /// Without `freeing`, the space of each segment is freed at once.
+    fn remove_one(&self, number: u64, may_keep: bool) -> Result<Option<Unlinked>, StorageError> {
+        if may_keep && old_bytes::keep(&self.used, &self.env, &self.dir, number)? {
+            return Ok(None);
+        }
+        segment::remove(&*self.env.fs, &self.dir, number)
+    }
+
+    /// Without `freeing`, the space of each segment is freed at once, and no file is reused.
     fn remove(&self, mut freeing: Option<Freeing>) {
         let mut oldest = lock(&self.oldest);
         while let Some(number) = *oldest
             && number < self.needed.load(Ordering::SeqCst)
         {
-            match segment::remove(&*self.fs, &self.dir, number) {
+            match self.remove_one(number, freeing.is_some()) {
                 Ok(unlinked) => {
                     *oldest = Some(number + 1);
                     if let Some((freeing, file)) = freeing.as_mut().zip(unlinked) {

@@ -57,10 +57,12 @@ pub(super) struct Tail {
     pub(super) path: PathBuf,
     /// Whether a torn record follows.
     torn: bool,
+    /// Whether old bytes may follow.
+    is_reused: bool,
 }
 
 impl Tail {
-    /// Removes a torn record, and makes the other records durable. Returns the length of the file.
+    /// Removes a torn record and old bytes, and makes the other records durable. Returns the length of the file.
     ///
     /// `was_synced` is `true` if the sync marker points to the last record. Otherwise that record may exist
     /// only in the page cache, so it is written again before the sync. `append.rs` gives the reason.
@@ -75,7 +77,7 @@ impl Tail {
         }
         // An earlier start may have cut a torn record off, and then failed to sync. A power failure could bring
         // that record back when this segment is no longer the last one, where it counts as damage.
-        let must_cut = self.torn || self.len_bytes()? == end;
+        let must_cut = self.torn || self.is_reused || self.len_bytes()? == end;
         // The first record was synced before the segment got its name.
         let must_write = !was_synced && offset > RECORDS_OFFSET;
         let touches_records = must_write || (must_cut && !append::begins_block(end));
@@ -182,7 +184,7 @@ impl Replay {
             let offset = RECORDS_OFFSET;
             let end = RECORDS_OFFSET;
             let last = LastRecord { segment: number, salt: header.salt, offset, end, padding: 0 };
-            let mut tail = Tail { last, file, path, torn: false };
+            let mut tail = Tail { last, file, path, torn: false, is_reused: false };
             let read = self.segment(&header, &mut tail);
             if tail.last.end > RECORDS_OFFSET {
                 let last = self.state.as_ref().map(|state| state.terms.last()).unwrap_or_default();
@@ -218,11 +220,12 @@ impl Replay {
         let mut window = Window::new(tail.file.as_ref(), path, file_bytes);
         let bad = loop {
             let offset = tail.last.end;
-            let (bytes, record) = match self.next_record(&mut window, header, offset)? {
+            let (bytes, mut record) = match self.next_record(&mut window, header, offset)? {
                 Ok(next) => next,
                 Err(bad) => break bad,
             };
             let is_first = offset == RECORDS_OFFSET;
+            window.old_blocks.append(&mut record.old_blocks);
             let place = Place { segment: header.number, offset, bytes, padding: record.padding };
             if let Err(problem) = self.apply(place, record, is_first) {
                 // The record may have been partly applied, so the state can no longer be trusted.
@@ -235,11 +238,12 @@ impl Replay {
         };
         let damaged = |problem: &str| Err(StorageError::damaged(path, bad.offset, problem));
         let is_last = self.numbers.last() == Some(&header.number);
-        let is_zero = window.is_zero_from(tail.last.end)?;
+        tail.is_reused = !window.old_blocks.is_empty();
+        let is_unwritten = window.is_unwritten_from(tail.last.end)?;
         // Only the last segment can end with a torn record. The first record of a segment cannot be torn: it
         // was synced before the segment's temporary file was renamed.
         let is_first_record = tail.last.end == RECORDS_OFFSET;
-        if is_first_record || (!is_last && !is_zero) {
+        if is_first_record || (!is_last && !is_unwritten) {
             return damaged(&bad.problem);
         }
         let was_synced =
@@ -247,7 +251,7 @@ impl Replay {
         if is_last && was_synced {
             return damaged(&format!("{}, although the record was synced", bad.problem));
         }
-        if !is_zero {
+        if !is_unwritten {
             self.check_torn(&mut window, header, &bad)?;
             tail.torn = true;
         }
@@ -295,7 +299,7 @@ impl Replay {
             Err(StorageError::damaged(window.path, bad.offset, &problem))
         };
         if let Some(end) = bad.end.filter(|end| *end < window.file_bytes)
-            && !window.is_zero_from(end)?
+            && !window.is_unwritten_from(end)?
         {
             return damaged("more was written after it");
         }
@@ -311,7 +315,7 @@ impl Replay {
     }
 
     fn apply(&mut self, place: Place, record: Record, is_first: bool) -> Result<(), String> {
-        let Record { meta, entries, configurations, offsets, padding: _ } = record;
+        let Record { meta, entries, configurations, offsets, padding: _, old_blocks: _ } = record;
         self.next_sequence = self.next_sequence.and_then(|sequence| sequence.checked_add(1));
         let (reset, compact, hard_state) = match meta {
             Meta::State(stored) => {
@@ -366,4 +370,25 @@ struct Bad {
     problem: String,
     /// The offset at which the record should end, in bytes. `None` if its header is invalid.
     end: Option<u64>,
+}
+
+#[test]
+fn old_bytes_are_no_torn_record() {
+    use super::super::fs::StdFileSystem;
+    use crate::identity::{ClusterId, Identity, Incarnation};
+
+    let data = tempfile::tempdir().unwrap();
+    let dir = data.path().join("log");
+    let path = segment::temporary_path(&dir, 0);
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(&path, [7; 3 * 4096]).unwrap();
+    let spare = Some((StdFileSystem.open(&path).unwrap(), path));
+    let node = raft_core::NodeId(1);
+    let identity = Identity { cluster: ClusterId(1), node, incarnation: Incarnation(1) };
+    let state = LogState::first_start(raft_core::Configuration::default());
+    let runtime = crate::runtime::ThreadRuntime::new();
+    let reused = (spare, &[crc32fast::hash(&[7; 4096]); 3][..]);
+    segment::create(&StdFileSystem, &runtime, &dir, &identity, (1, 1), &state, reused).unwrap();
+    let replay = Replay::read(&StdFileSystem, &dir, &Owner::of(identity)).unwrap();
+    assert!(replay.damage.is_none() && !replay.tail.unwrap().torn);
 }

@@ -12,7 +12,7 @@
 //!  48  sequence of the first record 8
 //!  56  salt                    8
 //! records, the first of which holds the state after all earlier segments
-//! zeroes, written ahead
+//! zeroes, written ahead, or the old bytes of a reused file
 //! ```
 //!
 //! Sequence numbers count the records of the whole log. The salt is a random number that is mixed into the
@@ -98,7 +98,8 @@ pub(crate) fn temporary_path(dir: &Path, number: u64) -> PathBuf {
 }
 
 /// Creates a segment whose first record holds `state`. If `spare` is given, that prepared file becomes the
-/// segment. Returns the open file, its path, and the position of its only record.
+/// segment. If the file is a reused one, `old_blocks` has its checksums. Returns the open file, its path, and the
+/// position of its only record.
 ///
 /// The segment and its name are durable when this function returns. A crash leaves a complete
 /// segment or none.
@@ -112,12 +113,12 @@ pub(super) fn create(
     identity: &Identity,
     (number, first_sequence): (u64, u64),
     state: &LogState,
-    spare: Option<Filled>,
+    (spare, old_blocks): (Option<Filled>, &[u32]),
 ) -> Result<(Arc<dyn File>, PathBuf, LastRecord), AppendError> {
     let path = path(dir, number);
     let salt = runtime.random();
     let mut bytes = Vec::new();
-    let padding = encode_state(state, first_sequence, salt, HEADER_BYTES, &mut bytes)?;
+    let padding = encode_state(state, first_sequence, salt, HEADER_BYTES, old_blocks, &mut bytes)?;
     let header = encode_header(identity, SegmentHeader { number, first_sequence, salt });
     bytes.splice(..0, header);
     let (file, temporary) = match spare {

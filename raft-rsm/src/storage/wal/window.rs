@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use super::super::fs::{File, read_up_to};
+use super::super::reserve::BLOCK_BYTES;
 use super::super::{StorageError, zeroes};
 use super::record::{HEADER_BYTES, Header};
 
@@ -15,6 +16,8 @@ pub(super) struct Window<'a> {
     file: &'a dyn File,
     pub(super) path: &'a Path,
     pub(super) file_bytes: u64,
+    /// See `Record::old_blocks`. The caller sets this when it has read the first record.
+    pub(super) old_blocks: Vec<u32>,
     /// The offset in the file at which `bytes` begins.
     offset: u64,
     bytes: Vec<u8>,
@@ -22,7 +25,7 @@ pub(super) struct Window<'a> {
 
 impl<'a> Window<'a> {
     pub(super) fn new(file: &'a dyn File, path: &'a Path, file_bytes: u64) -> Window<'a> {
-        Window { file, path, file_bytes, offset: 0, bytes: Vec::new() }
+        Window { file, path, file_bytes, old_blocks: Vec::new(), offset: 0, bytes: Vec::new() }
     }
 
     /// Returns `len` bytes from `offset` on. The range must be within the file.
@@ -61,11 +64,16 @@ impl<'a> Window<'a> {
         Ok(None)
     }
 
-    /// Whether all bytes from `offset` to the end of the file are zero.
-    pub(super) fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
+    /// Whether the file has only zeroes and old blocks from `offset` on.
+    pub(super) fn is_unwritten_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
         while offset < self.file_bytes {
-            let bytes = (self.file_bytes - offset).min(WINDOW_BYTES as u64);
-            if !zeroes::trim_end(self.read(offset, bytes)?).is_empty() {
+            let block = usize::try_from(offset / BLOCK_BYTES).unwrap_or(usize::MAX);
+            let old = self.old_blocks.get(block).copied();
+            let step = if old.is_some() { BLOCK_BYTES } else { WINDOW_BYTES as u64 };
+            let bytes = (self.file_bytes - offset).min(step);
+            let found = self.read(offset, bytes)?;
+            let is_old = old.is_some_and(|old| old == crc32fast::hash(found));
+            if !is_old && !zeroes::trim_end(found).is_empty() {
                 return Ok(false);
             }
             offset += bytes;

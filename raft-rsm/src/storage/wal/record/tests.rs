@@ -97,10 +97,11 @@ fn encoded_segment_state_is_decoded_unchanged() {
     let configurations = vec![(LogIndex(6), snapshot(5).configuration)];
     let state = LogState { hard_state, start: snapshot(4), terms, configurations };
     let mut bytes = Vec::new();
-    encode_state(&state, 9, SALT, 64, &mut bytes).unwrap();
+    encode_state(&state, 9, SALT, 64, &[7, 0, 1], &mut bytes).unwrap();
     let header = Header::decode(&bytes, SALT).unwrap();
     let record = decode_record(&header, &bytes).unwrap();
     assert_eq!(record.meta, Meta::State(state));
+    assert_eq!(record.old_blocks, [7, 0, 1]);
 }
 
 #[test]
