@@ -17,13 +17,11 @@ use raft_core::LogIndex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::payload::{
-    Deduplicated, Draft, PayloadError, SHORT_BYTES, decode_body, decode_limited,
-};
+use crate::codec::payload::{Deduplicated, PayloadError, SHORT_BYTES, decode_body, decode_limited};
 use crate::codec::protocol::{ProtocolError, RequestVersions};
 use crate::panics::{catch, describe};
 use crate::program::Program;
-use crate::replica::lookup::{Examined, refusal_to_check};
+use crate::replica::lookup::refusal_to_check;
 use crate::user_types::budget::Budget;
 use crate::user_types::check::{Unfit, check};
 use crate::user_types::encode::{Compared, Encode};
@@ -405,6 +403,15 @@ pub(crate) enum Sender<'s> {
     Client(Option<&'s Principal>),
 }
 
+/// What the machine says about a client's command.
+pub(crate) struct Verdict {
+    /// The version of the machine that has added the command.
+    pub(crate) since: u32,
+    pub(crate) fingerprints: Fingerprints,
+    /// See [`super::lookup::Examined::refusal`].
+    pub(crate) refusal: Option<String>,
+}
+
 /// Checks the commands and queries of remote clients before they reach the driver.
 pub(crate) trait Validator: Any + Send + Sync {
     /// Fails if the machine has a service name that differs from `wanted`.
@@ -414,19 +421,18 @@ pub(crate) trait Validator: Any + Send + Sync {
 
     fn program(&self, migrations: Vec<u32>) -> Program;
 
-    /// Decodes `command`, which is in the format of the state machine version `versions.body`. Returns the
-    /// payload for the command's log entry.
+    /// Decodes and checks `command`, which is in the format of the state machine version `versions.body`.
     ///
     /// # Errors
     /// The machine refuses the command, or cannot decode it. An undecodable command must stay out of the log,
     /// because it would stop every node once it is committed.
-    fn admit(
+    fn examine(
         &self,
         versions: RequestVersions,
         command: &[u8],
         sender: Sender<'_>,
         known: Deduplicated<'_>,
-    ) -> Result<Examined, Objection>;
+    ) -> Result<Verdict, Objection>;
 
     /// Decodes `query`, which is in the format of the state machine version `versions.body`. Also returns the
     /// number of bytes that count toward the limit for queries.
@@ -515,13 +521,13 @@ impl<M: StateMachine> Validator for MachineValidator<M> {
         program_of::<M>(migrations)
     }
 
-    fn admit(
+    fn examine(
         &self,
         versions: RequestVersions,
         command: &[u8],
         sender: Sender<'_>,
         known: Deduplicated<'_>,
-    ) -> Result<Examined, Objection> {
+    ) -> Result<Verdict, Objection> {
         let value = self.read(versions, command, &Budget::for_request(command.len()))?;
         if let Sender::Client(client) = sender {
             let allowed = catch(AUTHORIZATION, || (self.authorization)(client, &value));
@@ -533,8 +539,7 @@ impl<M: StateMachine> Validator for MachineValidator<M> {
         let examine = move || (M::since(&value), fingerprints_for(known, &value));
         let (since, fingerprints) =
             catch("examining the command", examine).map_err(Objection::Panicked)?;
-        let draft = Draft::encoded_command(known, versions.body, command);
-        Ok(Examined { draft: draft.since(since).with_fingerprints(fingerprints), refusal })
+        Ok(Verdict { since, fingerprints, refusal })
     }
 
     fn decode_query(

@@ -50,7 +50,8 @@ impl Batch {
         if let Some(large_bytes) = state.options.large_command_bytes {
             let large = self.large.get_or_insert_default();
             let bytes = proposal.len_bytes();
-            if bytes >= large_bytes {
+            // The session table would refuse a command of a round that has overtaken its predecessor.
+            if bytes >= large_bytes || large.has_latest && proposal.draft.follows() {
                 return large.push(proposal, bytes, state.now);
             }
             large.short_arrived(state.now);

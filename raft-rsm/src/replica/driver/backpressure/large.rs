@@ -25,6 +25,8 @@ pub(super) struct LargeCommands<T> {
     /// Each command, with its length in bytes and the latest time at which it enters the log.
     waiting: VecDeque<(T, usize, Duration)>,
     waiting_bytes: usize,
+    /// Whether the latest command to arrive was put here. The commands of a round arrive in a row.
+    pub(super) has_latest: bool,
     /// Until this time, large commands share the log with short ones: see [`SHARED`].
     shared_until: Duration,
     /// The index of the latest portion's first entry. `None` once that entry is applied.
@@ -37,6 +39,7 @@ impl<T> Default for LargeCommands<T> {
         LargeCommands {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
+            has_latest: false,
             shared_until: Duration::ZERO,
             running: None,
             paused_until: Duration::ZERO,
@@ -50,12 +53,14 @@ impl<T> LargeCommands<T> {
     }
 
     pub(super) fn short_arrived(&mut self, now: Duration) {
+        self.has_latest = false;
         self.shared_until = now.saturating_add(SHARED);
     }
 
     pub(super) fn push(&mut self, command: T, bytes: usize, now: Duration) {
         self.waiting.push_back((command, bytes, now.saturating_add(WAIT_MAX)));
         self.waiting_bytes += bytes;
+        self.has_latest = true;
     }
 
     /// Returns the latest time at which the next portion must enter the log.

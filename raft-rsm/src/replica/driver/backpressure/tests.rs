@@ -352,3 +352,22 @@ fn batch_waits_during_a_write_until_it_is_late_or_large() {
     assert_eq!(stand.pass(stand.state.options.batch_delay_max), 2);
     assert_eq!(stand.propose(30_000, Local), 6);
 }
+
+#[test]
+fn command_of_a_round_does_not_overtake_a_large_one() {
+    let mut stand = Stand::new();
+    stand.state.options_mut().large_command_bytes = Some(100);
+    let request = SessionRequest { session: SessionId(1), sequence: 0, answered_below: 0 };
+    let of_round = |known, bytes| Draft::encoded_command(known, 1, &vec![0; bytes]);
+    let large = of_round(Deduplicated::InSession(request), 100);
+    let short = of_round(Deduplicated::Following(SessionRequest { sequence: 1, ..request }), 1);
+    for draft in [large, short, command(10)] {
+        let respond = Proposer::Command(caller().0);
+        let proposal = Proposal { draft, respond, patience: Client, arrived_at: stand.state.now };
+        stand.backpressure.add_command(proposal, &stand.state);
+    }
+    let batch = &mut stand.backpressure.batch;
+    batch.add_all_large();
+    let sizes = std::iter::from_fn(|| batch.pop(&stand.state)).map(|it| it.len_bytes());
+    assert_eq!(Vec::from_iter(sizes), [10, 100, 1]);
+}
