@@ -156,7 +156,8 @@ impl Kv {
             command.env(raft_service::tls::VARIABLE, own.unwrap_or_default());
         })?;
         let tls = certs.map(|certs| Tls::open(certs.join("write"))).transpose()?;
-        let observer = clerk(&members, tls.clone())?;
+        let operator = certs.map(|certs| Tls::open(certs.join("operator"))).transpose()?;
+        let observer = clerk(&members, operator)?;
         let elected = eventually(async || {
             let slow_node = NodeId(id_of(0));
             if leader(&observer).await?.id != slow_node && leader_sync_delay.is_some() {
