@@ -599,7 +599,7 @@ fn work_time(executor: &Executor, node: &Node, random: Random) -> WorkTime {
             drawn() + until.saturating_sub(now.now())
         }
         WorkKind::Query => drawn(),
-        WorkKind::Disk => disk.access_time(now.now()),
+        WorkKind::Disk | WorkKind::Packing => disk.work_time(now.now(), name),
         WorkKind::Other => Duration::ZERO,
     })
 }

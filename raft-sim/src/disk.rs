@@ -72,6 +72,7 @@ struct State {
     destroys_sectors: bool,
     /// Whether [`FileSystem::rename_to_reuse`] can succeed. It does so only on some real file systems.
     reuses_files: bool,
+    packing_delay: Duration,
     /// The inode of the latest write.
     last_written: u64,
     counters: DiskCounters,
@@ -98,6 +99,7 @@ impl Disk {
             telling: None,
             destroys_sectors: false,
             reuses_files: false,
+            packing_delay: Duration::ZERO,
             last_written: 0,
             counters: DiskCounters::default(),
             time_random: random.fork("time"),
@@ -190,6 +192,7 @@ impl Disk {
     pub fn work_time(&self, now: Duration, name: &str) -> Duration {
         match WorkKind::of(name) {
             WorkKind::Disk => self.access_time(now),
+            WorkKind::Packing => self.access_time(now) + self.lock().packing_delay,
             WorkKind::Apply | WorkKind::Query | WorkKind::Other => Duration::ZERO,
         }
     }
@@ -294,8 +297,16 @@ impl Disk {
         self.set_destroys_sectors(random.index(3) == 0);
     }
 
-    pub(crate) fn set_reuses_files(&self, reuses: bool) {
+    fn set_reuses_files(&self, reuses: bool) {
         self.lock().reuses_files = reuses;
+    }
+
+    /// Lets three disks in four reuse files. Two of these pack their segments late, because a packed segment of
+    /// short commands is too small for reuse.
+    pub(crate) fn draw_reuse(&self, random: &mut Random) {
+        let kind = random.index(4);
+        self.set_reuses_files(kind > 0);
+        self.lock().packing_delay = Duration::from_secs(if kind > 1 { 10 } else { 0 });
     }
 
     /// Returns the total length of all files that have a name or are open, in bytes.

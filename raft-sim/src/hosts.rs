@@ -266,7 +266,7 @@ impl World {
         let until = Arc::clone(&machines_hang_until);
         let work_time = move |name: &str| match WorkKind::of(name) {
             WorkKind::Apply => lock(&until).saturating_sub(executor.now()),
-            WorkKind::Disk => disk.access_time(executor.now()),
+            WorkKind::Disk | WorkKind::Packing => disk.access_time(executor.now()),
             WorkKind::Query | WorkKind::Other => Duration::ZERO,
         };
         let runtime = self.runtime(process, &name, Arc::new(work_time));

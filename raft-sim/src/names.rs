@@ -45,6 +45,8 @@ pub(crate) enum WorkKind {
     Query,
     /// Work that the disk delays.
     Disk,
+    /// Disk work that packs segments. Nothing waits for it, so it may be far later than other work.
+    Packing,
     /// Work that takes no time.
     Other,
 }
@@ -54,9 +56,11 @@ impl WorkKind {
         match name {
             "apply" => WorkKind::Apply,
             "query" => WorkKind::Query,
-            "baseline" | "load" | "open snapshot" | "open storage" | "pack segments" | "read"
-            | "remove segments" | "read snapshot" | "receive snapshot" | "snapshot"
-            | "spare segment" | "write" => WorkKind::Disk,
+            "baseline" | "load" | "open snapshot" | "open storage" | "read" | "remove segments"
+            | "read snapshot" | "receive snapshot" | "snapshot" | "spare segment" | "write" => {
+                WorkKind::Disk
+            }
+            "pack segments" => WorkKind::Packing,
             _ => WorkKind::Other,
         }
     }

@@ -88,7 +88,7 @@ impl Runtime for ProcessRuntime {
     fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
         let work = match WorkKind::of(name) {
             WorkKind::Apply | WorkKind::Query => self.executor.chargeable(self.process, name, work),
-            WorkKind::Disk | WorkKind::Other => work,
+            WorkKind::Disk | WorkKind::Packing | WorkKind::Other => work,
         };
         self.executor.work_after(self.process, name, (self.work_time)(name), work);
     }

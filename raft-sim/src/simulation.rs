@@ -304,7 +304,7 @@ impl Settings {
         }
         let mut random = Random::new(plan.seed).fork("reused files");
         for id in run.cluster.ids() {
-            run.cluster.disk(id).set_reuses_files(random.chance(0.75));
+            run.cluster.disk(id).draw_reuse(&mut random);
         }
         // A run has restores only if all checkers are on. Otherwise the run could continue after an unnoticed
         // violation, and its data would be no valid reference for a restored cluster.

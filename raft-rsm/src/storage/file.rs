@@ -401,6 +401,10 @@ impl Storage for FileStorage {
         Some((Arc::clone(&self.inner.fs), self.inner.dir.path.clone()))
     }
 
+    fn set_library_version(&self, version: u32) {
+        self.inner.wal.used.set_library_version(version);
+    }
+
     fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {
         // If the node takes a snapshot itself, its log contains the snapshot's last entry. So a snapshot
         // that ends after the log comes from the leader.

@@ -65,7 +65,7 @@ struct State {
     files: Vec<UsedFile>,
     /// Whether the storage is open, and someone checks it. Without checks, no file would expire.
     is_checked: bool,
-    /// The latest version of the library that a snapshot has shown to be in force.
+    /// See [`super::Storage::set_library_version`].
     library: u32,
 }
 
@@ -74,9 +74,8 @@ impl UsedFiles {
         Arc::new(UsedFiles { env: env.clone(), state: Mutex::default() })
     }
 
-    pub(super) fn library_is_in_force(&self, version: u32) {
-        let mut state = lock(&self.state);
-        state.library = state.library.max(version);
+    pub(super) fn set_library_version(&self, version: u32) {
+        lock(&self.state).library = version;
     }
 
     /// Durably renames the file `from` to the temporary name `to`, and keeps its first `bytes`. `checksums` reads the

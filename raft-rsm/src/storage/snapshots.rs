@@ -21,7 +21,7 @@ use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
 use super::reuse::{Kind, UsedFiles};
 use super::{Env, SnapshotReader, SnapshotWriter, StorageError};
-use crate::codec::image::{ImageHeader, STUB_BYTES};
+use crate::codec::image::STUB_BYTES;
 use crate::sync::lock;
 use crate::with_causes;
 
@@ -99,7 +99,7 @@ impl Snapshots {
             }
         };
         let unfinished = Unfinished { snapshots: self.clone(), temporary, renamed: false };
-        Ok(Box::new(Writer { image, front: Vec::new(), meta, unfinished }))
+        Ok(Box::new(Writer { image, meta, unfinished }))
     }
 
     fn next_temporary(&self) -> PathBuf {
@@ -277,17 +277,13 @@ pub(crate) fn id(of: &str) -> Option<EntryId> {
 
 struct Writer {
     image: ImageWriter,
-    /// The first bytes of the image, which name the version of the library in force.
-    front: Vec<u8>,
     meta: SnapshotMeta,
     unfinished: Unfinished,
 }
 
 impl io::Write for Writer {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let taken = self.image.write(data)?;
-        self.front.extend(data[..taken].iter().take(ImageHeader::FRONT_BYTES - self.front.len()));
-        Ok(taken)
+        self.image.write(data)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -303,7 +299,7 @@ impl SnapshotWriter for Writer {
 
 impl Writer {
     fn make_durable(self) -> Result<(), StorageError> {
-        let Writer { image, front, meta, mut unfinished } = self;
+        let Writer { image, meta, mut unfinished } = self;
         image.finish(&unfinished.temporary, &meta)?;
         let snapshots = unfinished.snapshots.clone();
         let mut newest = lock(&snapshots.newest);
@@ -318,7 +314,6 @@ impl Writer {
         snapshots.env.fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
         let last = meta.last;
         *newest = Some(meta);
-        snapshots.used.library_is_in_force(ImageHeader::library_of(&front));
         snapshots.remove_before(last)
     }
 }

@@ -23,6 +23,12 @@ pub(super) fn draw(random: &Random, setups: &mut [NodeSetup], drift_ppm: u32) {
     draw_batching(&mut random.fork("batching"), setups);
     let ratio = *random.fork("snapshot ratio").choose(&[1, 1, 2, 3]);
     setups.iter_mut().for_each(|setup| setup.options.snapshot_log_ratio = ratio);
+    // With the default, a short run seldom compacts a whole segment, and so reuses none.
+    if random.fork("kept entries").chance(0.5) {
+        for limits in setups.iter_mut().map(|setup| &mut setup.options.core.limits) {
+            limits.kept_entries_max = limits.kept_entries_max.min(2);
+        }
+    }
     if random.fork("default thresholds").chance(0.4) {
         setups.iter_mut().for_each(raise_snapshot_thresholds);
     }

@@ -36,10 +36,9 @@ fn entry(index: u8) -> Entry {
     Entry::command(id(index), vec![index; COMMAND_BYTES])
 }
 
-fn image(index: u8, library: u8) -> Vec<u8> {
+fn image(index: u8) -> Vec<u8> {
     // The images get longer and shorter.
-    let bytes = 3 * IMAGE_BLOCK_BYTES + usize::from(index % 5) * 1000;
-    [vec![7, library, 0, 0, 0], vec![index; bytes]].concat()
+    vec![index; 3 * IMAGE_BLOCK_BYTES + usize::from(index % 5) * 1000]
 }
 
 fn open(disk: &Disk) -> Result<FileStorage, StorageError> {
@@ -65,7 +64,6 @@ fn overwrite(disk: &Disk, path: &Path, offset: usize, bytes: &[u8]) {
 struct Node {
     disk: Disk,
     storage: FileStorage,
-    library: u8,
     /// The last acknowledged entry.
     last: u8,
     /// The content of each snapshot file when it was complete.
@@ -73,7 +71,7 @@ struct Node {
 }
 
 impl Node {
-    fn new(seed: u64, library: u8) -> Node {
+    fn new(seed: u64, library: u32) -> Node {
         let disk = super::disk(seed);
         disk.set_reuses_files(true);
         let runtime = Inline::new(Duration::ZERO, 1, 1);
@@ -82,7 +80,8 @@ impl Node {
         let storage = block_on(created).unwrap();
         block_on(storage.load_partial()).unwrap();
         block_on(storage.check()).unwrap();
-        Node { disk, storage, library, last: 0, snapshots: BTreeMap::new() }
+        storage.set_library_version(library);
+        Node { disk, storage, last: 0, snapshots: BTreeMap::new() }
     }
 
     /// Returns a node with a spare snapshot and a spare segment. Its last segment is reused, and holds one entry.
@@ -118,7 +117,7 @@ impl Node {
         (0..=more).try_for_each(|_| self.append())?;
         let meta = SnapshotMeta { last: id(self.last), configuration: Configuration::default() };
         let mut writer = self.storage.create_snapshot(meta.clone())?;
-        writer.write_all(&image(self.last, self.library)).map_err(|_| StorageError::Stopped)?;
+        writer.write_all(&image(self.last)).map_err(|_| StorageError::Stopped)?;
         writer.finish()?;
         let newest = files(&self.disk, "snapshot").pop().unwrap();
         self.snapshots.insert(newest.clone(), self.disk.read_file(&newest));
@@ -164,7 +163,7 @@ fn crash_after(changes: u32, seed: u64) -> bool {
     let mut reader = storage.open_snapshot().unwrap().unwrap();
     let mut found = Vec::new();
     reader.read_to_end(&mut found).unwrap();
-    assert!(found == image(reader.meta().last.index.0.try_into().unwrap(), 4));
+    assert!(found == image(reader.meta().last.index.0.try_into().unwrap()));
     let counters = disk.counters();
     assert!(!is_complete || counters.reused_segments.min(counters.reused_snapshots) >= 2);
     is_complete
@@ -193,7 +192,7 @@ fn open_snapshot_is_not_overwritten() {
     (0..3).for_each(|_| node.round(0).unwrap());
     let mut found = Vec::new();
     reader.read_to_end(&mut found).unwrap();
-    assert!(found == image(1, 4));
+    assert!(found == image(1));
 }
 
 #[test]
