@@ -39,8 +39,9 @@ pub struct FileStorageOptions {
     /// The size in bytes at which the log starts a new file. The default is 16 MiB. A compaction removes only
     /// whole files, and a node with enough room prepares the next file in advance. Each write is padded to
     /// whole blocks of 4 KiB, and the node removes excess padding from full files. So the log may occupy a quarter
-    /// more than its entries need, plus five files of at least 64 KiB. A node also keeps a reserve for a full disk,
-    /// whose size is a sixteenth of `segment_bytes`, but from 64 KiB to 4 MiB.
+    /// more than its entries need, plus five files of at least 64 KiB. With much free space, up to 16 old files wait
+    /// for reuse. A node also keeps a reserve for a full disk, whose size is a sixteenth of `segment_bytes`, but from
+    /// 64 KiB to 4 MiB.
     pub segment_bytes: u64,
     /// The number of zero bytes by which the log extends its file ahead of time. The default is 256 KiB. This
     /// saves time, because a write that extends the file takes longer to sync. With 0, each write extends the

@@ -24,9 +24,12 @@ pub(super) const CHECKS_MAX: u32 = 20;
 /// The greatest total length of the files of one [`Kind`].
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Files are kept only while the free space is this many times their total length, or the length of a segment if that
+/// A file is kept only if the free space is this many times their total length, or the length of a segment if that
 /// is greater.
-const ROOM_FACTOR_MIN: u64 = 8;
+const ROOM_FACTOR_TO_KEEP: u64 = 8;
+
+/// Below this factor, all files go at once. It is lower, so that each new snapshot does not cause that.
+const ROOM_FACTOR_MIN: u64 = 4;
 
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -56,7 +59,10 @@ pub(super) struct UsedFile {
 
 pub(super) struct UsedFiles {
     env: Env,
+    /// The log's writer takes this lock, so it is not held while files are freed.
     state: Mutex<State>,
+    /// Held while files are freed, so that `close` waits, and no file is removed after the directory is unlocked.
+    freeing: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -71,7 +77,7 @@ struct State {
 
 impl UsedFiles {
     pub(super) fn new(env: &Env) -> Arc<UsedFiles> {
-        Arc::new(UsedFiles { env: env.clone(), state: Mutex::default() })
+        Arc::new(UsedFiles { env: env.clone(), state: Mutex::default(), freeing: Mutex::default() })
     }
 
     pub(super) fn set_library_version(&self, version: u32) {
@@ -116,13 +122,13 @@ impl UsedFiles {
             && is_allowed
             && same.clone().count() < kind.files_max()
             && total_bytes(same).saturating_add(bytes) <= BYTES_MAX
-            && self.has_room(total_bytes(&state.files) + bytes)
+            && self.has_room(total_bytes(&state.files) + bytes, ROOM_FACTOR_TO_KEEP)
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
+    fn has_room(&self, bytes: u64, factor: u64) -> bool {
         let Env { fs, options, .. } = &self.env;
         let free = fs.available_bytes(&options.dir);
-        free.is_some_and(|free| free / ROOM_FACTOR_MIN >= bytes.max(options.segment_bytes))
+        free.is_some_and(|free| free / factor >= bytes.max(options.segment_bytes))
     }
 
     pub(super) fn has(&self, kind: Kind) -> bool {
@@ -141,29 +147,31 @@ impl UsedFiles {
     /// Counts a check. Removes at most one expired file, because freeing many at once would stall the log's syncs.
     pub(super) fn check(&self) {
         self.discard_if_room_is_short();
+        let _freeing = lock(&self.freeing);
         let mut state = lock(&self.state);
         state.is_checked = true;
         state.files.iter_mut().for_each(|file| file.checks += 1);
         if state.files.first().is_some_and(|file| file.checks >= CHECKS_MAX) {
+            let expired = state.files.remove(0);
+            drop(state);
             // If this fails, the next start removes the file.
-            let _ = remove_old_snapshot(&self.env, &state.files.remove(0).path);
+            let _ = remove_old_snapshot(&self.env, &expired.path);
         }
     }
 
     pub(super) fn discard_if_room_is_short(&self) {
         let bytes = total_bytes(&lock(&self.state).files);
-        if bytes > 0 && !self.has_room(bytes) {
+        if bytes > 0 && !self.has_room(bytes, ROOM_FACTOR_MIN) {
             self.discard();
         }
     }
 
     /// Frees all files at once. Returns `false` if there were none.
     pub(super) fn discard(&self) -> bool {
-        // The lock is held until the end, so that `close` waits, and no file is removed after the directory is unlocked.
-        let mut state = lock(&self.state);
-        let had_files = !state.files.is_empty();
-        state.files.drain(..).for_each(|file| self.remove(&file.path));
-        had_files
+        let _freeing = lock(&self.freeing);
+        let files = std::mem::take(&mut lock(&self.state).files);
+        files.iter().for_each(|file| self.remove(&file.path));
+        !files.is_empty()
     }
 
     /// Frees all files, and keeps no further ones.

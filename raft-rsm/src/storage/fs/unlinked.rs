@@ -130,6 +130,9 @@ mod tests {
     fn file_with_a_reader_or_a_second_name_is_not_reused() {
         let dir = tempfile::tempdir().unwrap();
         let path = create(dir.path(), "1.snapshot");
+        if !has_locks(&fs::File::open(&path).unwrap()) {
+            return test_support::skip("the temporary folder is not on ext4 or XFS");
+        }
         let spare = dir.path().join("0.tmp");
         let stays = || !rename_to_reuse(&path, &spare).unwrap() && path.exists() && !spare.exists();
         for system in [&StdFileSystem as &dyn FileSystem, &ReadOnly] {
