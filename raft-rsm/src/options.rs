@@ -81,7 +81,7 @@ pub struct Options {
     /// The node applies commands and answers queries in its own task if it expects them to take less than
     /// this time. This saves two switches of threads. Default: 0. For a machine that
     /// [never blocks](crate::StateMachine::never_blocks), 0 means 1 ms. For any other machine, 0 means that
-    /// the machine always runs on another thread.
+    /// the machine never runs in that task.
     ///
     /// A value above 0 applies whether or not the machine declares that it never blocks. So set such a value
     /// only if your machine does not wait for a disk, a channel or a future. The option has no effect on a

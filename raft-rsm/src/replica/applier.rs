@@ -1,5 +1,5 @@
-//! Runs the state machine. The driver starts the [`Applier`] on another thread, so that a slow
-//! command delays no heartbeat. With `StateMachine::never_blocks`, the driver runs short work in its
+//! Runs the state machine. The driver starts the [`Applier`] outside its own task, so that a slow
+//! command stops no heartbeat. With `StateMachine::never_blocks`, the driver runs short work in its
 //! own task.
 //!
 //! The applier does one piece of work after the other, so the machine needs no lock. The applier knows no
@@ -187,6 +187,13 @@ impl Applier {
         }
         let items = items + self.waiting.len();
         self.pace.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX).max(1))
+    }
+
+    /// Returns whether the queued work will probably take less time than the wake-up of a thread. A database never
+    /// counts as brief, because any of its calls may wait for the disk.
+    pub(crate) fn is_brief(&self) -> bool {
+        !self.has_database
+            && self.shared.queue.items().is_some_and(|items| self.expects(items) < QUICK)
     }
 
     /// Works until the queue is empty or the node must stop. If the time `until` passes first, returns the

@@ -92,6 +92,8 @@ struct State {
     progress: u64,
     /// Whether the standby thread sleeps until the next round begins.
     is_standby_parked: bool,
+    /// Whether the latest round would go on if a task blocked.
+    tasks_may_block: bool,
     /// Whether no round has ended since the latest takeover.
     is_taken_over: bool,
     /// Set by [`EventLoop::expect_long_rounds`].
@@ -140,8 +142,7 @@ impl EventLoop {
     }
 
     /// Makes the standby thread wait longer before it takes over. A busy host has long rounds although no
-    /// task blocks. A takeover would give each task a thread of its own, which would only slow the host down
-    /// further.
+    /// task blocks. Takeovers would start further threads, which would only slow the host down.
     #[cfg(feature = "hosts")]
     pub(crate) fn expect_long_rounds(&self) {
         lock(&self.0.state).has_long_rounds = true;
@@ -178,7 +179,7 @@ impl Runtime for EventLoop {
     }
 
     fn spawn_job(&self, job: Job, work: Box<dyn FnOnce() + Send>) {
-        if job == Job::BriefApply {
+        if job == Job::BriefApply && lock(&self.0.state).tasks_may_block {
             // This task is not the driver's. So if the machine blocks, the standby thread keeps the driver running.
             return self.spawn(job.name(), Box::pin(async move { work() }));
         }
@@ -306,6 +307,7 @@ impl Shared {
         let mut state = lock(&self.state);
         state.phase = Phase::Round;
         state.progress += 1;
+        state.tasks_may_block = threads != Threads::LoopWithoutStandby;
         if mem::take(&mut state.is_standby_parked) {
             self.changed.notify_all();
         }

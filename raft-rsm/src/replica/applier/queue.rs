@@ -62,6 +62,23 @@ pub(crate) enum Work {
 }
 
 impl Work {
+    fn items(&self) -> Option<usize> {
+        match self {
+            Work::Apply(applies, _) => Some(applies.entries.len()),
+            Work::Query(_) => Some(1),
+            Work::EndWaits | Work::KeepQueries(_) => Some(0),
+            Work::Restore(_)
+            | Work::Snapshot { .. }
+            | Work::Stub
+            | Work::Save
+            | Work::Commit
+            | Work::Scrub
+            | Work::TryMigrations { .. }
+            | Work::Install(..)
+            | Work::Freeze(_) => None,
+        }
+    }
+
     pub(super) fn call(&self) -> Option<Call> {
         if matches!(self, Work::Query(_)) {
             return Some(Call::Query);
@@ -336,21 +353,12 @@ impl Queue {
         let applier = idle.take_if(|_| !work.is_empty() && !*is_paused)?;
         // The waker is not needed: the driver is running now, and takes the answers before it sleeps.
         *driver = None;
-        let items = |work: &Work| match work {
-            Work::Apply(applies, _) => Some(applies.entries.len()),
-            Work::Query(_) => Some(1),
-            Work::EndWaits | Work::KeepQueries(_) => Some(0),
-            Work::Restore(_)
-            | Work::Snapshot { .. }
-            | Work::Stub
-            | Work::Save
-            | Work::Commit
-            | Work::Scrub
-            | Work::TryMigrations { .. }
-            | Work::Install(..)
-            | Work::Freeze(_) => None,
-        };
-        Some((applier, work.iter().map(items).sum()))
+        Some((applier, work.iter().map(Work::items).sum()))
+    }
+
+    /// Returns the number of queued entries and queries, or `None` if there is other work too.
+    pub(super) fn items(&self) -> Option<usize> {
+        lock(&self.inner).work.iter().map(Work::items).sum()
     }
 
     /// Swaps the queued answers with the list `empty`, so that both allocations are reused. The next report or

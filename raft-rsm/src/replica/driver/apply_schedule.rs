@@ -12,7 +12,6 @@ use super::callers::Callers;
 use super::commit_schedule::CommitSchedule;
 use super::state::State;
 use crate::replica::applier::{Answer, Applier, Progress, Query, Queue, Work};
-use crate::runtime::Job;
 
 /// While the applier works, the driver takes its answers at least this often. Otherwise the answers to quick
 /// commands would wait for a slow command later in the same batch.
@@ -20,18 +19,6 @@ const ANSWERS_EACH: Duration = Duration::from_millis(5);
 
 /// While a database answers queries, the driver checks at this interval whether their callers still wait.
 const CALLERS_EACH: Duration = Duration::from_millis(100);
-
-/// The wake-up of a thread takes about this long.
-const BRIEF_MAX: Duration = Duration::from_micros(20);
-
-/// Where the applier runs.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
-    /// In the driver's task, up to this time.
-    Inline(Duration),
-    /// Outside the driver's task, as a job of this kind.
-    Job(Job),
-}
 
 #[derive(Default)]
 pub(super) struct ApplySchedule {
@@ -103,8 +90,9 @@ impl ApplySchedule {
         self.commits.as_ref().is_some_and(|it| it.waits_for_disk(state, self.queue.awaits_commit()))
     }
 
-    /// Returns the applier if it must start now.
-    pub(super) fn take_due(&mut self, state: &State) -> Option<(Box<Applier>, Place)> {
+    /// Returns the applier if it must start now. The second value is the time until which the applier may run
+    /// in the driver's task, or `None` if it must start outside that task.
+    pub(super) fn take_due(&mut self, state: &State) -> Option<(Box<Applier>, Option<Duration>)> {
         let can_wait =
             state.node.role() == Role::Follower && state.now < self.start_at && !state.is_behind();
         let is_urgent = mem::take(&mut self.is_urgent);
@@ -117,16 +105,8 @@ impl ApplySchedule {
         let (applier, items) = self.queue.take_idle()?;
         self.is_started = true;
         let inline_max = state.options.apply_inline_max;
-        let expected = items.map_or(Duration::MAX, |items| applier.expects(items));
-        let place = if expected < inline_max {
-            Place::Inline(state.after(inline_max.saturating_mul(2)))
-        } else if expected < BRIEF_MAX && self.commits.is_none() {
-            // A database is left out, because any of its calls may wait for the disk.
-            Place::Job(Job::BriefApply)
-        } else {
-            Place::Job(Job::Apply)
-        };
-        Some((applier, place))
+        let is_short = items.is_some_and(|items| applier.expects(items) < inline_max);
+        Some((applier, is_short.then(|| state.after(inline_max.saturating_mul(2)))))
     }
 
     /// Cancels the database's running queries whose callers have stopped waiting or timed out.

@@ -5,7 +5,6 @@ use std::task::Context;
 
 use raft_core::{Effects, LogIndex, SendSnapshot};
 
-use super::apply_schedule::Place;
 use super::requests::redirection;
 use super::state::Action;
 use super::{Driver, Lists};
@@ -35,9 +34,9 @@ impl Driver {
         }
         self.publish();
         self.applying.follow_disk(&self.state);
-        if let Some((applier, place)) = self.applying.take_due(&self.state) {
-            self.io.run_applier(applier, place);
-            if let Place::Inline(_) = place {
+        if let Some((applier, until)) = self.applying.take_due(&self.state) {
+            self.io.run_applier(applier, until);
+            if until.is_some() {
                 self.take_applied_at_once(&mut lists.reports)?;
             }
         }

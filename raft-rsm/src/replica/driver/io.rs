@@ -15,7 +15,6 @@ use futures::{FutureExt, StreamExt};
 use raft_core::{Fetch, Fetched, NodeId, Write, WriteId};
 
 use super::StateLocation;
-use super::apply_schedule::Place;
 use super::hosting::SnapshotLimits;
 use crate::error::{StopReason, with_causes};
 use crate::options::Options;
@@ -356,24 +355,29 @@ impl Io {
         }
     }
 
-    /// Runs the applier. Work that remains after the time of [`Place::Inline`] moves to another thread.
-    pub(super) fn run_applier(&self, applier: Box<Applier>, place: Place) {
-        let (applier, job) = match place {
-            Place::Job(job) => (applier, job),
-            Place::Inline(until) => {
-                match catch_unwind(AssertUnwindSafe(|| applier.run(Some(until)))) {
-                    Ok(Some(late)) => (late, Job::Apply),
-                    Ok(None) => return,
-                    // The applier has reported the panic, so the next round stops the node. `raise` rethrows the
-                    // panic in another task, so that the runtime sees it and the driver's task continues.
-                    Err(panic) => return self.tasks.raise(panic),
-                }
-            }
-        };
+    /// Runs the applier in this task up to the time `until`, and moves any remaining work to another thread.
+    /// If `until` is `None`, all work runs outside this task.
+    pub(super) fn run_applier(&self, mut applier: Box<Applier>, until: Option<Duration>) {
+        if until.is_some() {
+            applier = match catch_unwind(AssertUnwindSafe(|| applier.run(until))) {
+                Ok(Some(late)) => late,
+                Ok(None) => return,
+                // The applier has reported the panic, so the next round stops the node. `raise` rethrows the
+                // panic in another task, so that the runtime sees it and the driver's task continues.
+                Err(panic) => return self.tasks.raise(panic),
+            };
+        }
         if self.shares_process() {
             apply_in_slices(applier, &self.tasks);
+        } else if until.is_none() && applier.is_brief() {
+            let tasks = self.tasks.clone();
+            // The driver may queue long work before this job begins.
+            self.tasks.spawn_job(Job::BriefApply, move || match applier.is_brief() {
+                true => drop(applier.run(None)),
+                false => tasks.spawn_job(Job::Apply, || drop(applier.run(None))),
+            });
         } else {
-            self.tasks.spawn_job(job, || drop(applier.run(None)));
+            self.tasks.spawn_job(Job::Apply, || drop(applier.run(None)));
         }
     }
 

@@ -157,8 +157,22 @@ fn brief_apply_needs_no_thread_and_may_block() {
         has_begun.send(()).unwrap();
         has_ended.send(may_go_on.recv()).unwrap();
     };
-    event_loop.spawn_job(Job::BriefApply, Box::new(apply));
+    let other = event_loop.clone();
+    spawn(&event_loop, async move { other.spawn_job(Job::BriefApply, Box::new(apply)) });
     assert_eq!(ended.recv_timeout(HANG), Ok(Ok(7)));
+}
+
+#[test]
+fn brief_apply_leaves_a_loop_without_a_standby_thread() {
+    let event_loop = without("standby");
+    let other = event_loop.clone();
+    let (has_run, run) = channel();
+    let apply = move || has_run.send(thread::current().id()).unwrap();
+    let on_loop = spawn(&event_loop, async move {
+        other.spawn_job(Job::BriefApply, Box::new(apply));
+        run.recv_timeout(HANG).map(|thread| thread == thread::current().id())
+    });
+    assert_eq!(on_loop.recv(), Ok(Ok(false)));
 }
 
 #[test]
