@@ -263,7 +263,7 @@ fn failed_sync_after_a_cut_of_old_bytes_stops_the_log() {
 #[test]
 fn spare_files_give_way_on_a_tight_disk() {
     let node = Node::with_old_bytes();
-    node.disk.set_capacity_bytes(Some(node.disk.used_bytes() + 2_000_000));
+    node.disk.set_capacity_bytes(Some(node.disk.used_bytes() + 1_000_000));
     block_on(node.storage.room_bytes());
     assert!(files(&node.disk, "tmp").is_empty());
 }
