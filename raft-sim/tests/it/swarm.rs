@@ -243,6 +243,11 @@ fn swarm_of_seeds_320_to_329_has_no_violation() {
 }
 
 #[test]
+fn power_failures_after_two_starts_are_no_damage() {
+    passes(93_000_533..93_000_534, Bounds::default().duration);
+}
+
+#[test]
 fn nodes_find_damaged_rows_and_are_rebuilt() {
     let faults = Faults::parse("bit-rot").unwrap();
     let bounds = Bounds { nodes: Some(3), operations: Some(20), faults, ..Bounds::default() };

@@ -132,7 +132,8 @@ impl StateFolder {
             self.len_bytes().to_le_bytes().repeat(LOST_OPENS_MAX.min(self.lost_opens() + 1));
         let _ = create_empty(&*self.fs, &path).and_then(|file| file.write_at(&attempts, 0));
         let opened = open();
-        let _ = self.fs.remove(&path);
+        // Without the sync, a power failure could bring the record back, and count this attempt as lost.
+        let _ = self.fs.remove(&path).and_then(|()| self.fs.sync_dir(&self.path));
         opened
     }
 
