@@ -21,9 +21,9 @@
 //!
 //! Padding extends a record to whole blocks (`append.rs` says why). It follows the record's last value in postcard,
 //! where every release ignores further bytes. A write without a reset or a compaction has no such value, so it gets a
-//! *filler*: a compaction up to the start of the log, which changes nothing. A filler's padding begins with the byte
-//! 1. In a reused file, the padding of the state begins with the checksum (4) of each old block: see `old_bytes.rs`.
-//! All other bytes of padding are zeroes.
+//! *filler*: a compaction up to the start of the log, which changes nothing. A filler's padding begins with the
+//! byte 1. In a reused file, the padding of the state begins with the checksum (4) of each old block: see
+//! `old_bytes.rs`. All other bytes of padding are zeroes.
 //!
 //! The checksum of each header also covers the *salt*, a random number that is chosen for each segment. A
 //! client does not know the salt, so it cannot send a command whose bytes look like a valid record.
