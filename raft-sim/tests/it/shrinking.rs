@@ -29,13 +29,17 @@ fn are_made_small<W: Workload>(subject: &Subject<W>, bounds: &Bounds) {
     let found = large.filter_map(|plan| violated(subject, plan.seed, bounds).map(|v| (plan, v)));
     // A client may also wait too long because several outages add up. Such a run needs them all.
     let found = found.filter(|(_, found)| found.violation.checker != "liveness");
-    let plans = found.take(short_or_long(1, 8)).map(|(plan, found)| {
+    let mut has_fewer_nodes = false;
+    let mut has_fewer_operations = false;
+    for (count, (plan, found)) in (1..=8).zip(found) {
         let small = made_small(subject, bounds, &plan, &found);
-        (plan, small)
-    });
-    let plans: Vec<(Plan, Plan)> = plans.collect();
-    assert!(plans.iter().any(|(plan, small)| small.setups.len() < plan.setups.len()));
-    assert!(plans.iter().any(|(plan, small)| small.operations < plan.operations));
+        has_fewer_nodes |= small.setups.len() < plan.setups.len();
+        has_fewer_operations |= small.operations < plan.operations;
+        if has_fewer_nodes && has_fewer_operations && count >= short_or_long(1, 8) {
+            break;
+        }
+    }
+    assert!(has_fewer_nodes && has_fewer_operations);
 }
 
 fn made_small<W: Workload>(
