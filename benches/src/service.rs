@@ -12,8 +12,6 @@
 //! | `replicas` | this library in one process |
 //! | `kv` | this library in three processes |
 //! | `http` | the same processes with clients that use HTTP |
-//! | `threads_node` | a server with the same store on plain threads, optionally with a slow disk |
-//! | `checked_map` | a store that reads its snapshots back |
 //! | `manual` | a store that is written and started as the manual teaches |
 //! | `sql` | inserts into SQLite, in three processes of `raft-sqlite` or of hiqlite |
 //! | `hosts` | many groups in three processes |
@@ -26,7 +24,6 @@
 //! | `process` | the runtime, signals, CPU time and server processes |
 
 mod bare_log;
-mod checked_map;
 mod compare;
 mod contestant;
 mod delay;
@@ -48,7 +45,6 @@ mod raft_engine;
 mod replicas;
 mod sql;
 mod system_calls;
-mod threads_node;
 
 pub use self::compare::compare;
 pub use self::growth::growth;

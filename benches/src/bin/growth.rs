@@ -1,4 +1,4 @@
-//! Shows how costs grow with the size of the work. See `growth --help`.
+//! Shows how the costs of hosts grow with their groups and their load. See `growth --help`.
 
 use std::process::ExitCode;
 

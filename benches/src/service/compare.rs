@@ -21,10 +21,8 @@ use self::case::{Case, Contestant, Entrant, Scenario, name};
 use self::measure::Measurement;
 use self::report::{Series, rounded};
 use super::bare_log::BareNode;
-use super::checked_map::CheckedMap;
 use super::hosts::HostNode;
 use super::interfaces::Interfaces;
-use super::threads_node::ThreadsNode;
 use super::{kv, manual, process, sql, system_calls};
 
 const EXAMPLES: &str = "\
@@ -71,7 +69,7 @@ struct Arguments {
     /// They replace the defaults, except in `core` and where one client waits
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
-    /// The operations per second from `slow-disk` to `mixed-sizes`, separated by commas. They
+    /// The operations per second from `long-link` to `mixed-sizes`, separated by commas. They
     /// replace the default rates
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(1..=1_000_000))]
     rates: Vec<u32>,
@@ -115,9 +113,6 @@ pub fn compare() -> Result<ExitCode> {
         Some("measure") => measure_once(&Measurement::parse_from(rest))?,
         Some("interfaces") => process::block_on(Interfaces::parse_from(rest).run())?,
         Some("node" | "certs") => return Ok(Service::new(Node::new(Store::default())).run()),
-        Some("checked-map") => {
-            return Ok(Service::new(Node::new(CheckedMap::default())).run_with(rest));
-        }
         Some("manual") => return Ok(Service::new(Node::new(manual::Map::default())).run_with(rest)),
         Some("overtaking") => {
             let node = Node::new(manual::Map::default())
@@ -125,7 +120,6 @@ pub fn compare() -> Result<ExitCode> {
             return Ok(Service::new(node).run_with(rest));
         }
         Some("sql") => return Ok(sql::service().run_with(rest)),
-        Some("threads-node") => ThreadsNode::parse_from(rest).run()?,
         Some("host-node") => HostNode::parse_from(rest).run()?,
         Some("bare-node") => BareNode::parse_from(rest).run()?,
         _ => process::block_on(Arguments::parse().run())?,
@@ -218,13 +212,7 @@ impl Arguments {
         if contestant == Contestant::RaftEngine {
             return Ok(self.raft_engine.is_none().then_some("name its program with --raft-engine"));
         }
-        let is_baseline = matches!(
-            contestant,
-            Contestant::BareLog
-                | Contestant::SingleNode
-                | Contestant::NoSnapshots
-                | Contestant::MapWithoutSnapshots
-        );
+        let is_baseline = matches!(contestant, Contestant::BareLog | Contestant::NoSnapshots);
         if !contestant.is_ours() && !is_baseline && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));
         }

@@ -1,5 +1,4 @@
-//! Three processes that replicate counters. They are either hosts with one counter per group, or single nodes
-//! with one counter.
+//! Three hosts, each in a process of its own, with one counter per group.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use raft_rsm::host::{GroupId, HostClient, HostOptions, HostStatus};
-use raft_rsm::{Begin, Client, Cluster, ClusterId, ConnectOptions, NodeId, ServeOptions};
+use raft_rsm::{Client, Cluster, ClusterId, ConnectOptions, NodeId};
 use raft_service::free_ports;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -32,7 +31,6 @@ pub(super) enum Kind {
     Host,
     /// A host whose machines do not declare that they never block
     BlockingHost,
-    SingleNode,
 }
 
 /// Runs one process with the default options.
@@ -52,10 +50,6 @@ impl HostNode {
         let machine = move |group| Machine::new(never_blocks, group == STUCK);
         std::fs::create_dir_all(data)?;
         raft_rsm::block_on(async {
-            if *kind == Kind::SingleNode {
-                let options = ServeOptions::new(cluster, id, data, Begin::Anew);
-                return Err(options.serve(machine(GroupId(0))).await?.stopped().await.into());
-            }
             HostOptions::new(ClusterId(1), cluster, id, data).machine(machine).serve().await?;
             std::future::pending().await
         })
@@ -67,7 +61,6 @@ pub(super) struct Hosts {
     pub(super) client: HostClient,
     pub(super) groups: Arc<[Client<Machine>]>,
     cluster: Cluster,
-    kind: Kind,
 }
 
 impl Hosts {
@@ -84,14 +77,9 @@ impl Hosts {
         let options =
             options.deadline(Duration::from_secs(60)).call_timeout(Duration::from_secs(20));
         let client = options.connect_hosts();
-        let mut groups = Vec::new();
-        if kind == Kind::SingleNode {
-            groups.push(options.connect());
-        } else {
-            let all = async || Ok(try_join_all(IDS.map(|id| client.status(id))).await?);
-            servers.watch(eventually(all)).await?;
-        }
-        Ok(Hosts { servers, client, groups: groups.into(), cluster, kind })
+        let all = async || Ok(try_join_all(IDS.map(|id| client.status(id))).await?);
+        servers.watch(eventually(all)).await?;
+        Ok(Hosts { servers, client, groups: Arc::default(), cluster })
     }
 
     /// Returns a client of each group, with the default time limits and new connections.
@@ -168,11 +156,8 @@ impl Hosts {
         Ok(())
     }
 
-    /// Returns the syncs of all hosts. Single nodes do not report theirs.
+    /// Returns the syncs of all hosts.
     async fn syncs(&self) -> Result<f64> {
-        if self.kind == Kind::SingleNode {
-            return Ok(f64::NAN);
-        }
         let statuses = try_join_all(IDS.map(|id| self.client.status(id))).await?;
         Ok(statuses.iter().map(|it| it.log_syncs as f64).sum())
     }
@@ -184,9 +169,7 @@ impl Hosts {
         bytes: usize,
         window: Duration,
     ) -> Result<Vec<f64>> {
-        if self.kind != Kind::SingleNode {
-            self.create(groups).await?;
-        }
+        self.create(groups).await?;
         let write = async |load| self.write(load, self.groups.len(), bytes).await;
         let (figures, commands) =
             measure(&self.servers, groups, window, write, async || self.syncs().await).await?;

@@ -42,8 +42,6 @@ pub(super) struct Setup<'a> {
     pub(super) server: Server,
     /// The time that is added to a round trip between two nodes.
     pub(super) round_trip: Option<Duration>,
-    /// The time that is added to each sync of the first leader. This needs [`Server::Threads`].
-    pub(super) leader_sync_delay: Option<Duration>,
 }
 
 /// The subcommand that runs a node.
@@ -53,9 +51,6 @@ pub(super) enum Server {
     New,
     /// The same command line serves for the first start and for a restart.
     Automatic,
-    /// Plain threads instead of `raft-service`.
-    Threads,
-    CheckedMap,
     Manual,
     /// The same with `large_command_bytes`.
     Overtaking,
@@ -66,8 +61,6 @@ impl Server {
         match self {
             Server::New => &["node", "--init"],
             Server::Automatic => &["node", "--auto"],
-            Server::Threads => &["threads-node"],
-            Server::CheckedMap => &["checked-map", "node", "--init"],
             Server::Manual => &["manual", "node", "--auto"],
             Server::Overtaking => &["overtaking", "node", "--auto"],
         }
@@ -86,7 +79,7 @@ pub(super) fn program(given: Option<&Path>) -> Result<PathBuf> {
     Ok(path)
 }
 
-pub(super) fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
+fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
     client(members, tls).map(Clerk::new)
 }
 
@@ -123,7 +116,7 @@ impl Kv {
 
     /// Returns when the cluster has a leader. `program` is `kv-example` or `compare`.
     pub(super) async fn start_with(program: &Path, setup: Setup<'_>) -> Result<Kv> {
-        let Setup { certs, serves_http, keeps_log, server, round_trip, leader_sync_delay } = setup;
+        let Setup { certs, serves_http, keeps_log, server, round_trip } = setup;
         let mut listen = free_addresses(6)?;
         let http_addresses = listen.split_off(3);
         let advertised = reachable(&listen, round_trip)?;
@@ -149,24 +142,13 @@ impl Kv {
             if keeps_log {
                 command.args(["--snapshot-log-bytes", &(1_u64 << 40).to_string()]);
             }
-            if let (Some(delay), 0) = (leader_sync_delay, node) {
-                command.args(["--sync-delay", &delay.as_secs_f64().to_string()]);
-            }
             let own = certs.map(|certs| certs.join(format!("node{}", id_of(node))));
             command.env(raft_service::tls::VARIABLE, own.unwrap_or_default());
         })?;
         let tls = certs.map(|certs| Tls::open(certs.join("write"))).transpose()?;
         let operator = certs.map(|certs| Tls::open(certs.join("operator"))).transpose()?;
         let observer = clerk(&members, operator)?;
-        let elected = eventually(async || {
-            let slow_node = NodeId(id_of(0));
-            if leader(&observer).await?.id != slow_node && leader_sync_delay.is_some() {
-                observer.client().transfer_leadership(Some(slow_node)).await?;
-                bail!("the node with the slow disk does not lead");
-            }
-            Ok(())
-        });
-        servers.watch(elected).await?;
+        servers.watch(leader(&observer)).await?;
         Ok(Kv { servers, members, http_addresses, tls, observer })
     }
 
@@ -179,14 +161,6 @@ impl Kv {
 
     pub(super) async fn leader(&self) -> Result<Status> {
         leader(&self.observer).await
-    }
-
-    /// Returns clients that know only the leader, so that each of them opens a single connection.
-    pub(super) async fn clerks_of_leader(&self, count: usize) -> Result<Vec<Clerk>> {
-        let id = self.leader().await?.id;
-        let address = self.members.address(id).context("the leader is not a member")?;
-        let members = format!("{id}={address}").parse()?;
-        (0..count).map(|_| clerk(&members, self.tls.clone())).collect()
     }
 }
 

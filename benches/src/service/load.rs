@@ -314,8 +314,6 @@ pub(super) struct Values {
 }
 
 impl Values {
-    const DEFAULT: Values = Values { keys: KEYS, bytes: PAYLOAD_BYTES };
-
     pub(super) async fn put(self, connection: impl Connection, number: u64) -> Result<()> {
         connection.put(key(number % self.keys), payload(number, self.bytes)).await
     }
@@ -328,9 +326,5 @@ impl Values {
 }
 
 pub(super) async fn put(connection: impl Connection, number: u64) -> Result<()> {
-    Values::DEFAULT.put(connection, number).await
-}
-
-pub(super) async fn get(connection: impl Connection, number: u64) -> Result<()> {
-    Values::DEFAULT.get(connection, number).await
+    Values { keys: KEYS, bytes: PAYLOAD_BYTES }.put(connection, number).await
 }

@@ -67,12 +67,11 @@ pub(super) fn device_written_bytes() -> Result<u64> {
     Ok(sectors.parse::<u64>()? * SECTOR_BYTES)
 }
 
-/// Raises the limit of open files, and returns it.
-pub(super) fn allow_open_files() -> Result<Option<u64>> {
+/// Raises the limit of open files.
+pub(super) fn allow_open_files() -> Result<()> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
-        .context("cannot raise the limit of open files")?;
-    Ok(maximum)
+        .context("cannot raise the limit of open files")
 }
 
 /// Returns `count` distinct, unused loopback addresses.

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::future::try_join;
 use raft_rsm::{Client, Cluster, ConnectOptions, Context, NodeId};
 use raft_service::{Node, Service};
 use raft_sqlite::rusqlite::Connection as SqlConnection;
@@ -14,7 +13,6 @@ use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use super::contestant::{CONNECTIONS, Connection, eventually};
 use super::load::Load;
 use super::process::{Servers, free_addresses};
-use crate::statistics::percentile;
 
 /// The time limit of a request. It is long, so that a slow answer counts as latency and not as a failure.
 const WAIT: Duration = Duration::from_secs(60);
@@ -110,24 +108,6 @@ impl Sql {
             .await?;
         }
         tally.rate()
-    }
-
-    /// Measures the latency of inserts twice: first alone, and then while a report runs. A report is a query
-    /// that keeps scanning the table for `window`. For each measurement, returns the 99th percentile and the
-    /// maximum, in milliseconds.
-    pub(super) async fn report(&self, clients: usize, window: Duration) -> Result<Vec<f64>> {
-        let latencies = async || {
-            let text = self.text.clone();
-            let insert = move |client: RowsClient, _| client.put(String::new(), text.clone());
-            // The load outlasts the report: both run for `window`, but the load adds a warm-up.
-            let (tally, millis) =
-                Load::timed(clients, window).with_latencies(&self.clients, insert).await;
-            tally.without_failures().map(|_| [99.0, 100.0].map(|it| percentile(&millis, it)))
-        };
-        let usual = latencies().await?;
-        let millis = u64::try_from(window.as_millis())?;
-        let report = async { Ok(self.clients[0].query(&millis).await??) };
-        Ok([usual, try_join(latencies(), report).await?.0].concat())
     }
 }
 

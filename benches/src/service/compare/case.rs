@@ -10,8 +10,6 @@ use clap::{Args, ValueEnum};
 use crate::service::contestant::SMALL_BYTES;
 use crate::service::load::PAYLOAD_BYTES;
 
-/// The time that `slow-disk` adds to each sync of the leader.
-pub(super) const DISK_DELAY: Duration = Duration::from_millis(20);
 /// The round trip between two nodes in `long-link`, and in the scenarios whose names begin with `far`.
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(30);
 const LARGE_BYTES: usize = 4096;
@@ -53,8 +51,6 @@ pub(super) enum Scenario {
     /// The slowest puts, with and without snapshots: 256 clients with values of 256 bytes, and 64
     /// clients with 4 KiB
     Snapshots,
-    /// The same with a map that uses `checked_snapshot_of`
-    CheckedSnapshots,
     /// A follower restarts, and gets 98 MB by snapshot
     CatchUp,
     /// The same with a round trip of 30 ms between the nodes
@@ -66,8 +62,6 @@ pub(super) enum Scenario {
     /// 64 clients put new keys with 4 KiB: 256 MiB times --seconds, at most 1 GiB. Counts all
     /// writes to the device of TMPDIR, on Linux, in at most 3 rounds
     DiskBytes,
-    /// 500 puts per second, while each sync of the leader takes 20 ms longer
-    SlowDisk,
     /// 500 gets per second, with a round trip of 30 ms between the nodes, and none to the clients
     LongLink,
     /// 2000 puts and then gets per second, whether or not the earlier ones have ended
@@ -79,12 +73,8 @@ pub(super) enum Scenario {
     MixedSizes,
     /// 1, 64 or 256 clients insert single rows into SQLite
     SqlInserts,
-    /// 8 clients insert rows, first alone and then beside a query that takes ten times --seconds
-    SqlReport,
     /// 1024 clients spread their writes evenly over the groups of three hosts, on one connection to each
     Groups,
-    /// The same with one group, and on single nodes
-    OneGroup,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
@@ -107,28 +97,17 @@ pub(super) enum Contestant {
     ThisManualHttps,
     /// `this-manual` with `large_command_bytes` of 128 KiB, in `mixed-sizes`
     ThisOvertaking,
-    /// A map on raft-service that may block and reads its snapshots back, on the library's own
-    /// threads, in `checked-snapshots` and `lone-get`
-    ThisMap,
-    /// The same map on tokio, in `lone-get`
-    ThisMapTokio,
-    /// The same map with a log that is never compacted
-    MapWithoutSnapshots,
     /// kv-example with a log that is never compacted, in `snapshots`
     NoSnapshots,
     /// The store of kv-example on raft-service, with the default options and allocator, in
     /// `durable`
     ThisService,
-    /// The same store with raft-rsm's `serve` on plain threads, in `durable` and `slow-disk`
-    ThisThreads,
-    /// raft-sqlite on raft-service, in `sql-inserts` and `sql-report`
+    /// raft-sqlite on raft-service, in `sql-inserts`
     ThisSqlite,
-    /// Hosts with machines that declare that they never block, in `groups` and `one-group`
+    /// Hosts with machines that declare that they never block, in `groups`
     ThisHost,
     /// Hosts with machines that may block, in `groups`
     ThisHostBlocking,
-    /// The machine of `this-host` with raft-rsm's `serve`, in `one-group`
-    SingleNode,
     /// raft-rs 0.7 with raft-engine 0.4 and a minimal driver, in `groups`
     RaftEngine,
     /// Version 0.7 with a minimal driver, from `core` to `election`
@@ -153,9 +132,8 @@ pub(super) enum Contestant {
 impl Contestant {
     pub(super) fn is_ours(self) -> bool {
         use Contestant::*;
-        matches!(self, This | ThisBlocking | ThisHttp | ThisService | ThisSqlite | ThisThreads)
+        matches!(self, This | ThisBlocking | ThisHttp | ThisService | ThisSqlite)
             || matches!(self, ThisHost | ThisHostBlocking | ThisTls | ThisHttps)
-            || matches!(self, ThisMap | ThisMapTokio)
             || self.follows_manual()
     }
 
@@ -227,8 +205,7 @@ pub(super) fn name(value: impl ValueEnum) -> String {
 impl Scenario {
     pub(super) fn has_servers(self) -> bool {
         matches!(self, Self::Durable | Self::LonePut | Self::LargeValues | Self::DiskBytes)
-            || matches!(self, Self::SqlInserts | Self::SqlReport | Self::Groups | Self::OneGroup)
-            || matches!(self, Self::SystemCalls | Self::Snapshots | Self::CheckedSnapshots)
+            || matches!(self, Self::SqlInserts | Self::Groups | Self::SystemCalls | Self::Snapshots)
             || matches!(self, Self::LoneGet | Self::Ordered | Self::FarOrdered)
             || self.is_catch_up()
             || self.has_fixed_rate()
@@ -252,8 +229,7 @@ impl Scenario {
     }
 
     pub(super) fn has_fixed_rate(self) -> bool {
-        matches!(self, Self::SlowDisk | Self::LongLink | Self::OpenLoop)
-            || matches!(self, Self::SteadyPuts | Self::MixedSizes)
+        matches!(self, Self::LongLink | Self::OpenLoop | Self::SteadyPuts | Self::MixedSizes)
     }
 
     /// Returns the maximum number of rounds, if this scenario has one. Scenarios that count instructions or
@@ -280,14 +256,11 @@ impl Scenario {
                 ThisHttp,
                 ThisHttps,
                 ThisTls,
-                ThisThreads,
             ],
             Self::LonePut => &[This, ThisManual, ThisManualHttps, BareLog, Etcd],
             Self::SystemCalls | Self::LargeValues => &[This, ThisManual, BareLog, Etcd],
-            Self::LoneGet => &[This, ThisManual, ThisMap, ThisMapTokio, Etcd],
+            Self::LoneGet => &[This, ThisManual, Etcd],
             Self::Snapshots => &[This, NoSnapshots],
-            Self::CheckedSnapshots => &[ThisMap, MapWithoutSnapshots],
-            Self::SlowDisk => &[ThisThreads],
             Self::SteadyPuts => &[This, ThisManual],
             Self::MixedSizes => &[ThisOvertaking, ThisManual],
             Self::CatchUp
@@ -300,9 +273,7 @@ impl Scenario {
             | Self::LongLink
             | Self::OpenLoop => &[This, ThisManual, Etcd],
             Self::SqlInserts => &[ThisSqlite, Hiqlite],
-            Self::SqlReport => &[ThisSqlite],
             Self::Groups => &[ThisHost, RaftEngine, ThisHostBlocking],
-            Self::OneGroup => &[ThisHost, SingleNode],
         }
     }
 
@@ -330,24 +301,21 @@ impl Scenario {
             }
             Self::Durable => &[(given_or(&[256]), &[PAYLOAD_BYTES])],
             Self::LonePut => &[(&[1], &[PAYLOAD_BYTES, LARGE_BYTES, 16 * LARGE_BYTES, 1_000_000])],
-            Self::LoneGet | Self::SystemCalls | Self::OneGroup => &[(&[1], &[PAYLOAD_BYTES])],
+            Self::LoneGet | Self::SystemCalls => &[(&[1], &[PAYLOAD_BYTES])],
             Self::Groups => &[(groups, &[PAYLOAD_BYTES])],
             Self::LargeValues => &[(given_or(&[64]), &[LARGE_BYTES, 16 * LARGE_BYTES])],
             // A value of 4 KiB would not fit into one page of etcd's database.
             Self::CatchUp | Self::FarCatchUp | Self::LogCatchUp | Self::FarLogCatchUp => {
                 &[(&[1], &[4000])]
             }
-            Self::Snapshots | Self::CheckedSnapshots => {
+            Self::Snapshots => {
                 &[(given_or(&[256]), &[PAYLOAD_BYTES]), (given_or(&[64]), &[LARGE_BYTES])]
             }
             Self::DiskBytes => &[(given_or(&[64]), &[LARGE_BYTES])],
-            Self::SlowDisk | Self::LongLink | Self::MixedSizes => {
-                &[(given_or(&[500]), &[PAYLOAD_BYTES])]
-            }
+            Self::LongLink | Self::MixedSizes => &[(given_or(&[500]), &[PAYLOAD_BYTES])],
             Self::OpenLoop => &[(given_or(&[2000]), &[PAYLOAD_BYTES])],
             Self::SteadyPuts => &[(given_or(&[20_000]), &[PAYLOAD_BYTES])],
             Self::SqlInserts => &[(given_or(&[1, 64, 256]), &[PAYLOAD_BYTES])],
-            Self::SqlReport => &[(given_or(&[8]), &[PAYLOAD_BYTES])],
         };
         let mut pairs = BTreeSet::new();
         for &(counts, default_sizes) in defaults {
@@ -394,9 +362,8 @@ impl Scenario {
             Self::CatchUp | Self::FarCatchUp | Self::LogCatchUp | Self::FarLogCatchUp => {
                 vec![more("MB per second")]
             }
-            Self::Snapshots | Self::CheckedSnapshots => vec![less("ms for a put, p99"), puts],
+            Self::Snapshots => vec![less("ms for a put, p99"), puts],
             Self::LargeValues => vec![puts, put_cpu, threads, memory],
-            Self::OneGroup => vec![puts, put_cpu],
             Self::SteadyPuts => vec![
                 less("ms for a put, p50"),
                 less("ms for a put, p99"),
@@ -412,15 +379,8 @@ impl Scenario {
             ],
             Self::Groups => vec![puts, put_cpu, less("syncs of all servers per put")],
             Self::DiskBytes => vec![less("bytes to a node's disk per byte of the values")],
-            Self::SlowDisk => vec![less("times the disk's delay for the median put")],
             Self::LongLink => vec![less("round trips for the median get")],
             Self::SqlInserts => vec![more("inserts per second")],
-            Self::SqlReport => vec![
-                less("ms for an insert, p99"),
-                less("ms for the slowest insert"),
-                less("ms for an insert beside the report, p99"),
-                less("ms for the slowest insert beside the report"),
-            ],
             Self::OpenLoop => vec![
                 less("ms for a put, p50"),
                 less("ms for a put, p99"),
@@ -441,15 +401,15 @@ impl fmt::Display for Case {
         match scenario {
             Core | Instructions => write!(f, ", batches of {concurrency}"),
             Runtime | Durable | LonePut | SystemCalls | LargeValues | Snapshots | DiskBytes
-            | CheckedSnapshots | LoneGet | SqlInserts | SqlReport => {
+            | LoneGet | SqlInserts => {
                 write!(f, ", {concurrency} client{}", if concurrency == 1 { "" } else { "s" })
             }
             OrderedRuntime | Ordered | FarOrdered => write!(f, ", {concurrency} in flight"),
-            SlowDisk | LongLink | OpenLoop | SteadyPuts | MixedSizes => {
+            LongLink | OpenLoop | SteadyPuts | MixedSizes => {
                 write!(f, ", {concurrency} per second")
             }
             Groups => write!(f, ", {concurrency} group{}", if concurrency == 1 { "" } else { "s" }),
-            Restart | Election | ElectionClosed | OneGroup | CatchUp | FarCatchUp | LogCatchUp
+            Restart | Election | ElectionClosed | CatchUp | FarCatchUp | LogCatchUp
             | FarLogCatchUp => Ok(()),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use futures::future::{join, try_join_all};
 
-use super::case::{Case, Contestant, DISK_DELAY, ROUND_TRIP, Scenario};
+use super::case::{Case, Contestant, ROUND_TRIP, Scenario};
 use super::catch_up;
 use crate::service::bare_log::BareLog;
 use crate::service::contestant::{CONNECTIONS, Connection, Database, eventually};
@@ -34,12 +34,7 @@ pub(super) fn fill_clients(value_bytes: usize) -> usize {
 }
 
 fn setup(scenario: Scenario, contestant: Contestant, certs: &Path) -> Setup<'_> {
-    use Contestant::{MapWithoutSnapshots, NoSnapshots, ThisHttp, ThisMap, ThisMapTokio};
-    let server = if contestant == Contestant::ThisThreads {
-        Server::Threads
-    } else if matches!(contestant, ThisMap | ThisMapTokio | MapWithoutSnapshots) {
-        Server::CheckedMap
-    } else if contestant == Contestant::ThisOvertaking {
+    let server = if contestant == Contestant::ThisOvertaking {
         Server::Overtaking
     } else if contestant.follows_manual() {
         Server::Manual
@@ -51,12 +46,10 @@ fn setup(scenario: Scenario, contestant: Contestant, certs: &Path) -> Setup<'_> 
     let serves_https = contestant == Contestant::ThisHttps || contestant.follows_manual();
     Setup {
         certs: (serves_https || contestant == Contestant::ThisTls).then_some(certs),
-        serves_http: serves_https || matches!(contestant, ThisHttp | ThisMapTokio),
-        keeps_log: matches!(contestant, NoSnapshots | MapWithoutSnapshots)
-            || scenario.is_catch_up_by_log(),
+        serves_http: serves_https || contestant == Contestant::ThisHttp,
+        keeps_log: contestant == Contestant::NoSnapshots || scenario.is_catch_up_by_log(),
         server,
         round_trip: scenario.has_long_link().then_some(ROUND_TRIP),
-        leader_sync_delay: (scenario == Scenario::SlowDisk).then_some(DISK_DELAY),
     }
 }
 
@@ -70,17 +63,13 @@ pub(super) async fn measure(
     allow_open_files()?;
     let certs = tempfile::tempdir()?;
     let setup = setup(case.scenario, contestant, certs.path());
-    if setup.leader_sync_delay.is_some() && setup.server != Server::Threads {
-        return case.unsupported(contestant);
-    }
     let Case { concurrency: groups, payload_bytes: bytes, .. } = case;
-    let has_groups = matches!(case.scenario, Scenario::Groups | Scenario::OneGroup);
+    let has_groups = case.scenario == Scenario::Groups;
     let on =
         async |kind| Hosts::start(program, kind).await?.writes(groups, bytes, 2 * window).await;
     match contestant {
         Contestant::ThisHost if has_groups => on(Kind::Host).await,
         Contestant::ThisHostBlocking if has_groups => on(Kind::BlockingHost).await,
-        Contestant::SingleNode if case.scenario == Scenario::OneGroup => on(Kind::SingleNode).await,
         Contestant::RaftEngine if has_groups => {
             raft_engine::writes(program, groups, bytes, 2 * window).await
         }
@@ -92,21 +81,9 @@ pub(super) async fn measure(
         }
         Contestant::This
         | Contestant::ThisTls
-        | Contestant::ThisMap
-        | Contestant::ThisMapTokio
-        | Contestant::MapWithoutSnapshots
         | Contestant::NoSnapshots
-        | Contestant::ThisService
-        | Contestant::ThisThreads => {
-            let kv = Kv::start_with(program, setup).await?;
-            let term = kv.leader().await?.term;
-            let figures = run(&kv, case, window).await?;
-            let keeps_leader = kv.leader().await?.term == term;
-            ensure!(
-                keeps_leader || setup.leader_sync_delay.is_none(),
-                "the slow node lost its lead"
-            );
-            Ok(figures)
+        | Contestant::ThisService => {
+            run(&Kv::start_with(program, setup).await?, case, window).await
         }
         Contestant::ThisHttp | Contestant::ThisHttps => {
             let kv = Kv::start_with(program, setup).await?;
@@ -122,12 +99,6 @@ pub(super) async fn measure(
         Contestant::ThisSqlite if case.scenario == Scenario::SqlInserts => {
             let sql = Sql::start(program, case.payload_bytes).await?;
             Ok(vec![sql.inserts(case.concurrency, 2 * window).await?])
-        }
-        Contestant::ThisSqlite if case.scenario == Scenario::SqlReport => {
-            Sql::start(program, case.payload_bytes)
-                .await?
-                .report(case.concurrency, 10 * window)
-                .await
         }
         Contestant::Hiqlite if case.scenario == Scenario::SqlInserts => {
             Ok(vec![hiqlite(program, case.concurrency, case.payload_bytes, 2 * window).await?])
@@ -147,7 +118,6 @@ pub(super) async fn measure(
         Contestant::ThisBlocking
         | Contestant::ThisHost
         | Contestant::ThisHostBlocking
-        | Contestant::SingleNode
         | Contestant::RaftEngine
         | Contestant::ThisSqlite
         | Contestant::Hiqlite
@@ -191,24 +161,23 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
         Scenario::SteadyPuts => servers.with_peaks(run.steady_puts()).await?,
         Scenario::MixedSizes => run.mixed_sizes().await?,
         Scenario::SystemCalls => run.system_calls().await?,
-        Scenario::Snapshots | Scenario::CheckedSnapshots => run.slowest_puts().await?,
+        Scenario::Snapshots => run.slowest_puts().await?,
         Scenario::LargeValues => {
             let rate_and_cpu = async { Ok(run.rate_and_cpu(run.puts(run.load())).await?.into()) };
             servers.with_peaks(rate_and_cpu).await?
         }
         Scenario::DiskBytes => vec![run.disk_bytes().await?],
-        Scenario::SlowDisk => vec![median(&run.at_rate(put).await?) / millis(DISK_DELAY)],
         Scenario::LongLink => vec![median(&run.at_rate(get).await?) / millis(ROUND_TRIP)],
         Scenario::OpenLoop => [run.at_rate(put).await?, run.at_rate(get).await?]
             .iter()
             .flat_map(|millis| [50.0, 99.0, 99.9].map(|percent| percentile(millis, percent)))
             .collect(),
-        Scenario::SqlInserts | Scenario::SqlReport => bail!("this scenario needs SQL"),
+        Scenario::SqlInserts => bail!("this scenario needs SQL"),
         Scenario::CatchUp
         | Scenario::FarCatchUp
         | Scenario::LogCatchUp
         | Scenario::FarLogCatchUp => bail!("this scenario needs servers that can restart"),
-        Scenario::Groups | Scenario::OneGroup => bail!("this scenario needs hosts"),
+        Scenario::Groups => bail!("this scenario needs hosts"),
         Scenario::Core
         | Scenario::Instructions
         | Scenario::Runtime
