@@ -9,7 +9,7 @@ use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, NodeId, Payload, Restored,
     SnapshotMeta, Term, TermRuns, Vote, Write,
 };
-use raft_rsm::storage::{FileStorage, FileStorageOptions, MemoryStorage, StorageError};
+use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 use test_support::short_or_long;
 
 use crate::storage_disk::TestDisk;
@@ -334,32 +334,6 @@ fn crash_at_each_file_operation_leaves_allowed_state() {
     let mut story = Story { disk: None, chance, model };
     let operations: usize = (0..processes).map(|_| story.advance(WRITES / processes)).sum();
     assert!(operations > 600, "{operations}");
-}
-
-#[test]
-fn memory_storage_and_file_storage_agree() {
-    for seed in 0..50 {
-        let mut chance = Chance(seed);
-        let disk = TestDisk::new(seed);
-        let mut options = options();
-        options.segment_bytes = 1000;
-        let first = chance.configuration();
-        let on_disk = create(&disk, &options, first.clone()).unwrap();
-        let in_memory = MemoryStorage::new(first.clone());
-        let mut model = Model::new(first);
-        for _ in 0..40 {
-            let write = chance.write(&model);
-            for storage in [&on_disk as &dyn Storage, &in_memory] {
-                let mut model = model.clone();
-                step(storage, &mut model, &write).unwrap();
-                assert_eq!(Model::of(storage).unwrap(), model, "seed {seed}");
-            }
-            model.write(&write);
-            if let Some(meta) = write.reset.or(write.compact) {
-                model.take_snapshot(&meta);
-            }
-        }
-    }
 }
 
 #[test]

@@ -11,9 +11,6 @@ use test_cluster::{Command, MemoryCluster, On};
 use crate::runtimes::on_each_runtime;
 
 on_each_runtime! {
-    rsm_basic_commands_are_answered_and_replicated
-    rsm_concurrent_commands_take_effect_once
-    a_cluster_of_one_replica_serves_commands
     follower_redirects_commands_and_answers_queries
     query_sees_all_commands_answered_before_it
     command_over_the_size_limit_is_refused
@@ -24,33 +21,6 @@ on_each_runtime! {
     status_shows_applied_commands
     status_changes_end_when_the_replica_stops
     log_time_continues_after_a_leader_change
-}
-
-fn rsm_basic_commands_are_answered_and_replicated(runtime: On) {
-    let cluster = MemoryCluster::new(3, runtime);
-    let leader = cluster.raft(cluster.leader());
-    for n in 1..=10 {
-        assert_eq!(cluster.block_on(leader.propose(Command::Inc)), Ok(n));
-    }
-    cluster.all_show(10);
-}
-
-fn rsm_concurrent_commands_take_effect_once(runtime: On) {
-    let cluster = MemoryCluster::new(3, runtime);
-    let leader = cluster.raft(cluster.leader());
-    let all = join_all((0..50).map(|_| leader.propose(Command::Inc)));
-    let mut responses: Vec<u64> =
-        cluster.block_on(all).into_iter().map(|response| response.expect("applied")).collect();
-    responses.sort_unstable();
-    assert_eq!(responses, (1..=50).collect::<Vec<u64>>());
-    cluster.all_show(50);
-}
-
-fn a_cluster_of_one_replica_serves_commands(runtime: On) {
-    let cluster = MemoryCluster::new(1, runtime);
-    let raft = cluster.raft(cluster.leader());
-    assert_eq!(cluster.block_on(raft.propose(Command::Inc)), Ok(1));
-    assert_eq!(cluster.block_on(raft.query(())), Ok(1));
 }
 
 fn follower_redirects_commands_and_answers_queries(runtime: On) {

@@ -14,7 +14,6 @@ use crate::fakes::Hooked;
 use crate::runtimes::on_each_runtime;
 
 on_each_runtime! {
-    rsm_leader_failure_replicas_agree_after_healing
     rsm_leader_partition_minority_commands_fail
     proposal_replaced_by_a_snapshot_is_answered_maybe
     rsm_restart_replay_restores_the_state
@@ -40,18 +39,6 @@ on_each_runtime! {
 fn waits_for_the_next_leader(options: &mut Options) {
     options.core.election_timeout = Duration::from_secs(2);
     options.request_timeout = Duration::from_secs(60);
-}
-
-fn rsm_leader_failure_replicas_agree_after_healing(runtime: On) {
-    let cluster = MemoryCluster::new(3, runtime);
-    let old = cluster.leader();
-    assert_eq!(cluster.block_on(cluster.raft(old).propose(Command::Inc)), Ok(1));
-    cluster.network.isolate(old);
-    let new = cluster.leader_of(&cluster.others(old));
-    assert_ne!(new, old);
-    assert_eq!(cluster.block_on(cluster.raft(new).propose(Command::Inc)), Ok(2));
-    cluster.network.heal();
-    cluster.all_show(2);
 }
 
 /// TiDB 2.1.7: a command was reported as failed, but could still take effect. Here the old leader

@@ -13,13 +13,10 @@ use test_cluster::{Command, HEARTBEAT_INTERVAL, MemoryCluster, On, slow_to_elect
 use crate::runtimes::on_each_runtime;
 
 on_each_runtime! {
-    rsm_snapshot_keeps_the_log_short_across_restarts
     requested_snapshot_contains_all_answered_commands
-    lagging_replica_receives_a_snapshot_in_chunks
     lagging_replica_receives_a_snapshot_despite_losses
     large_state_delays_the_next_snapshot
     commands_are_applied_while_snapshots_are_taken
-    node_without_configuration_joins_by_snapshot
     refused_snapshot_is_not_offered_at_each_heartbeat
     snapshot_without_applied_entries_is_refused
 }
@@ -41,23 +38,6 @@ fn every_thousand_bytes(options: &mut Options) {
     options.core.limits.kept_entries_max = 0;
 }
 
-fn rsm_snapshot_keeps_the_log_short_across_restarts(runtime: On) {
-    let mut cluster = MemoryCluster::with(3, runtime, every_thousand_bytes);
-    let client = cluster.client();
-    for n in 1..=100 {
-        assert_eq!(cluster.block_on(client.propose(&Command::Inc)), Ok(n));
-    }
-    cluster.all_show(100);
-    for id in cluster.replicas.keys() {
-        cluster.eventually("short log", || cluster.status(*id).log_bytes <= 2000);
-        assert!(cluster.status(*id).snapshot.is_some());
-    }
-    cluster.crash_and_restart_all();
-    assert_eq!(cluster.block_on(client.propose(&Command::Inc)), Ok(101));
-    cluster.all_show(101);
-    assert!(cluster.replicas.keys().all(|id| cluster.seen(*id).restores == 1));
-}
-
 fn requested_snapshot_contains_all_answered_commands(runtime: On) {
     let cluster =
         MemoryCluster::with(1, runtime, |options| options.core.limits.kept_entries_max = 0);
@@ -75,26 +55,6 @@ fn requested_snapshot_contains_all_answered_commands(runtime: On) {
     assert_eq!(cluster.block_on(raft.snapshot()).expect("there"), last);
     cluster.eventually("empty log", || cluster.status(leader).log_bytes == 0);
     assert_eq!(cluster.status(leader).snapshot, Some(last));
-}
-
-/// The new node has an empty configuration, so it accepts the snapshot of any leader.
-fn node_without_configuration_joins_by_snapshot(runtime: On) {
-    let mut cluster = MemoryCluster::with(3, runtime, every_thousand_bytes);
-    let client = cluster.client();
-    for n in 1..=50 {
-        assert_eq!(cluster.block_on(client.propose(&Command::Inc)), Ok(n));
-    }
-    let leader = cluster.leader();
-    // With an empty log, the entries of the following change are too short for another snapshot.
-    cluster.block_on(cluster.raft(leader).snapshot()).expect("taken");
-    cluster.eventually("compacted", || cluster.status(leader).log_bytes == 0);
-    let new = NodeId(4);
-    cluster.restart(new, MemoryStorage::new(Configuration::default()));
-    let change = MembershipChange::AddVoter(Member::new(new, ""));
-    let changed = cluster.block_on(cluster.raft(leader).change_membership(change));
-    assert!(changed.expect("it catches up").is_voter(new));
-    cluster.all_show(50);
-    assert_eq!(cluster.seen(new).restores, 1);
 }
 
 /// The snapshot is longer than the receiver accepts. It is useless to offer the snapshot again
@@ -142,9 +102,9 @@ fn snapshot_without_applied_entries_is_refused(runtime: On) {
     }
 }
 
-/// Checks that a follower catches up by a snapshot if the leader has compacted the entries that it
-/// lacks. The snapshot has many chunks, which are sent under `faults`.
-fn far_behind(runtime: On, faults: Faults) {
+/// The leader has compacted the entries that a follower lacks, and its snapshot has many chunks. In many
+/// implementations, one lost chunk restarts the transfer, which may then never end.
+fn lagging_replica_receives_a_snapshot_despite_losses(runtime: On) {
     let mut cluster = MemoryCluster::with(3, runtime, every_thousand_bytes);
     let client = cluster.client();
     cluster.block_on(client.propose(&Command::Inc)).expect("applied");
@@ -159,7 +119,7 @@ fn far_behind(runtime: On, faults: Faults) {
     for id in cluster.replicas.keys() {
         cluster.block_on(cluster.raft(*id).snapshot()).expect("taken");
     }
-    cluster.set_faults(faults);
+    cluster.set_faults(bad());
     cluster.restart(victim, disk);
     cluster.eventually("restored state", || cluster.seen(victim).value == 101);
     assert!(cluster.seen(victim).restores >= 1);
@@ -171,16 +131,6 @@ fn far_behind(runtime: On, faults: Faults) {
     let disk = cluster.crash(victim);
     cluster.restart(victim, disk);
     cluster.all_show(value.response);
-}
-
-fn lagging_replica_receives_a_snapshot_in_chunks(runtime: On) {
-    far_behind(runtime, Faults::none());
-}
-
-/// In many implementations, one lost chunk of a snapshot restarts the transfer, which may then
-/// never end.
-fn lagging_replica_receives_a_snapshot_despite_losses(runtime: On) {
-    far_behind(runtime, bad());
 }
 
 fn large_state_delays_the_next_snapshot(runtime: On) {

@@ -1,14 +1,11 @@
 //! Sessions in the process of a node, and sessions that are dropped.
 
 use std::assert_matches;
-use std::io::{self, Read};
 use std::time::Duration;
 
 use futures::future::join_all;
-use raft_rsm::{
-    ClientOptions, Context, MembershipChange, ProposeError, SnapshotView, StateMachine, block_on,
-};
-use test_cluster::{Kind, Site, on_each_kind};
+use raft_rsm::{ClientOptions, Context, MembershipChange, ProposeError, StateMachine, block_on};
+use test_cluster::{Kind, Site, on_each_kind, snapshots_of};
 use test_support::{TIME_LIMIT, eventually};
 
 use crate::hosts::Sum;
@@ -92,13 +89,7 @@ impl StateMachine for Texts {
 
     fn query(&self, (): ()) {}
 
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::checked_snapshot_of(&())
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut (), image)
-    }
+    snapshots_of!(());
 }
 
 fn long_response_arrives_at_all_nodes_or_at_none(kind: Kind) {
