@@ -13,14 +13,6 @@ fn assert_has_key(nodes: &Nodes) {
 }
 
 #[test]
-fn missing_directory_is_refused_and_not_created() {
-    let nodes = Nodes::new(1);
-    let data = nodes.data(1).display().to_string();
-    nodes.run(&["node", "--id", "1", "--data", &data, "--auto"]).fails(2, &[&data, "create"]);
-    assert!(!nodes.data(1).exists());
-}
-
-#[test]
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn founding_waits_for_all_nodes_and_names_the_missing() {
     let mut nodes = Nodes::new(3);

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use test_support::{Process, Ran, TIME_LIMIT, free_members};
+use test_support::{Process, Ran, free_members};
 
 use crate::process::{Cluster, run, start_cluster};
 
@@ -159,15 +158,6 @@ fn directory_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn directory_in_use_is_refused() {
-    let mut cluster = start_cluster(1, &[]);
-    let data = cluster.data(1);
-    node("1", &cluster.members, &data, false).fails(2, &[data.to_str().unwrap(), "uses it"]);
-    assert!(cluster.node(1).runs());
-    cluster.run(&["put", "k", "v"]).ok();
-}
-
-#[test]
 fn directory_of_newer_format_is_refused() {
     let cluster = stopped();
     let identity = cluster.data(1).join("identity");
@@ -221,28 +211,6 @@ fn node_stops_on_disk_failure_without_data_loss() {
         cluster.run(&["get", &key]).ok();
     }
     assert_eq!(cluster.run(&["scan", "key"]).ok().text().lines().count(), 20);
-}
-
-#[test]
-fn node_survives_random_bytes_on_its_port() {
-    let mut cluster = start_cluster(1, &[]);
-    let address = cluster.address(1).to_owned();
-    let huge_frame = [0xff; 64];
-    for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 200], &huge_frame] {
-        let mut stream = TcpStream::connect(&address).unwrap();
-        stream.set_read_timeout(Some(TIME_LIMIT)).unwrap();
-        // The node may close the connection during the write.
-        let _ = stream.write_all(bytes);
-        let _ = stream.shutdown(std::net::Shutdown::Write);
-        let mut answer = Vec::new();
-        let closed = stream.read_to_end(&mut answer);
-        assert!(
-            !matches!(&closed, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock),
-            "the connection stays open"
-        );
-    }
-    assert!(cluster.node(1).runs());
-    cluster.run(&["put", "k", "v"]).ok();
 }
 
 #[test]

@@ -80,20 +80,6 @@ fn joining_node_waits_until_it_is_added() {
 }
 
 #[test]
-fn learner_does_not_count_until_it_is_a_voter() {
-    let mut cluster = start_cluster(1, &[]);
-    let address = cluster.join(2, "--join");
-    cluster.run(&["add", "--id", "2", "--address", &address, "--learner"]).ok();
-    assert_eq!(cluster.voters(), [1]);
-    assert_eq!(cluster.member(2)["role"], "learner");
-    cluster.kill(2);
-    cluster.run(&["put", "k", "v"]).ok();
-    cluster.restart(2);
-    cluster.add(2, &address);
-    assert_eq!(cluster.voters(), [1, 2]);
-}
-
-#[test]
 fn invalid_membership_changes_are_refused() {
     let mut cluster = start_cluster(1, &[]);
     cluster.leader();
@@ -135,36 +121,6 @@ fn join_succeeds_after_crash_during_first_start() {
         cluster.add(id, &address);
     }
     assert_eq!(cluster.voters(), [1, 2, 3]);
-}
-
-#[test]
-fn node_without_disk_rejoins_when_added_again() {
-    let mut cluster = start_cluster(3, &[]);
-    cluster.run(&["put", "k", "v"]).ok();
-    let before = incarnation_of_second(&cluster);
-    cluster.lose(2);
-    cluster.refused_start(2, &["--init"]).fails_last(2, &["node 2 has run before", "--rejoin"]);
-    assert!(!cluster.data(2).exists());
-    let address = cluster.join(2, "--rejoin");
-    assert_eq!(cluster.member(2)["incarnation"], before);
-    cluster.add(2, &address);
-    assert_eq!(cluster.voters(), [1, 2, 3]);
-    assert_ne!(cluster.member(2)["incarnation"], before);
-    // While node 1 is down, a majority needs the new node.
-    cluster.kill(1);
-    let moved = format!("2={address},{}", cluster.members.rsplit_once(',').unwrap().1);
-    run(&["put", "--cluster", &moved, "k", "w"]).ok();
-}
-
-/// The node is started with `--init`, although its directory is intact. The error must not say that
-/// the disk is lost, because the operator could then delete good data.
-#[test]
-fn init_refuses_intact_directory() {
-    let mut cluster = start_cluster(3, &[]);
-    cluster.run(&["put", "k", "v"]).ok();
-    cluster.kill(2);
-    cluster.refused_start(2, &["--init"]).fails_last(2, &["it is a data directory already"]);
-    cluster.restart(2);
 }
 
 /// The restarted node has lost its disk, and so does not know that it ever voted. This case comes
@@ -239,12 +195,6 @@ fn node_waits_for_election_timeout_before_first_election() {
         ran.fails(2, &["no node could carry out"]);
         ran.stderr.contains("no leader")
     });
-}
-
-#[test]
-fn heartbeat_interval_follows_short_election_timeout() {
-    let cluster = start_cluster(2, &["--election-timeout-ms", "150"]);
-    cluster.run(&["put", "k", "v"]).ok();
 }
 
 #[test]

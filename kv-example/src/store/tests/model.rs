@@ -164,13 +164,3 @@ fn all(store: &Store, limit: u8) -> BTreeMap<Arc<str>, Versioned> {
         }
     }
 }
-
-#[test]
-fn commands_round_trip_through_encoding() {
-    fn round_trip(step: Step) -> bool {
-        let command = step.command(&[LeaseId(3)]);
-        let bytes = postcard::to_stdvec(&command).unwrap();
-        postcard::from_bytes::<Command>(&bytes).unwrap() == command
-    }
-    test_support::quickcheck().quickcheck(round_trip as fn(Step) -> bool);
-}

@@ -89,6 +89,8 @@ fn full_table_of_idempotency_keys_names_time_and_option() {
     let retry_after: u64 = refused.header("retry-after").parse().unwrap();
     assert!((2..=3600).contains(&retry_after), "{refused:?}");
     let error = refused.fails(503, "idempotency-full");
+    assert_eq!(error["may_take_effect"], false);
+    assert_eq!(get(node, "/v1/kv/k").header("etag"), "\"2\"");
     let message = error["message"].as_str().unwrap();
     assert_contains(&message, &[&format!("{retry_after} s"), "--idempotency-keys-max"]);
     // Duplicates of earlier writes still succeed, and so do writes without an `Idempotency-Key`.
