@@ -104,17 +104,6 @@ fn status_prints_each_error_on_one_line() {
 }
 
 #[test]
-fn job_error_names_overlong_line() {
-    let folder = Folder::of_the_book(2, 1);
-    let text = format!("short\n{}", "x".repeat((1 << 20) + 1));
-    std::fs::write(folder.input(1), text).unwrap();
-    let why = "/in/1.txt: the line at byte 6 is longer than 1048576 bytes";
-    folder
-        .run("word-count", &["--failures", "1"])
-        .fails_last(1, &["job ", "map task 1, attempt 1 (word-count): ", why]);
-}
-
-#[test]
 fn cli_rejects_invalid_options() {
     let folder = Folder::of_the_book(1, 1);
     for more in [

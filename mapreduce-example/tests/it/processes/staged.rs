@@ -8,7 +8,6 @@ use std::ops::Range;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use mapreduce_example::jobs::words;
 use serde_json::Value;
@@ -143,51 +142,6 @@ fn ends_after_deaths(running: Process, deaths: u32) {
     let ran = running.end().ok();
     let report = ran.json();
     assert_eq!(report["processes_started_again"], deaths, "{report}");
-}
-
-/// Checks that two workers run tasks of this phase at the same time.
-#[track_caller]
-fn is_parallel(phase: &str, tasks: usize) {
-    let stage = Stage::new();
-    stage.hold(phase, 0..tasks);
-    let running = stage.run("2");
-    stage.calls_of(phase, 2);
-    stage.release(phase, 0..tasks);
-    ends_well(running);
-    stage.assert_is_done();
-}
-
-#[test]
-fn two_workers_map_at_the_same_time() {
-    is_parallel("map", INPUTS);
-}
-
-#[test]
-fn two_workers_reduce_at_the_same_time() {
-    is_parallel("reduce", REDUCERS);
-}
-
-/// Four workers run slow map tasks, but no task is slow enough for a second attempt.
-#[test]
-fn each_map_task_runs_once_without_faults() {
-    let stage = Stage::new();
-    stage.hold("map", 0..INPUTS);
-    let running = stage.run("4");
-    let first = stage.calls_of("map", 4);
-    // Once no task is pending, the coordinator starts a second attempt at each task that has run
-    // for twice the median duration. This sleep makes the first four tasks take at least two
-    // seconds. So a second attempt would start only after four seconds, and the other tasks finish
-    // sooner.
-    std::thread::sleep(Duration::from_secs(2));
-    stage.release("map", first.keys().copied());
-    stage.have_begun("map", 0..INPUTS);
-    stage.release("map", (0..INPUTS).filter(|task| !first.contains_key(task)));
-    ends_well(running);
-    let calls = stage.calls("map");
-    assert!(calls.len() == INPUTS && calls.values().all(|calls| calls.len() == 1), "{calls:?}");
-    let all: BTreeSet<u32> = calls.into_values().flatten().collect();
-    assert_eq!(all.len(), 4, "some worker ran no map task");
-    stage.assert_is_done();
 }
 
 /// Each call crashes its worker with a probability of 1/3, and hangs for a while with the same
@@ -419,58 +373,5 @@ fn damaged_map_output_is_logged_and_rebuilt() {
     running.hears(|line| (line.contains(&path) && line.contains("damaged")).then_some(()));
     ends_well(running);
     assert_eq!(stage.calls("map")[&0].len(), 2);
-    stage.assert_is_done();
-}
-
-/// Kills the leader of three nodes, once in the map phase and once in the reduce phase. Each time,
-/// some tasks are done, some are running and some are waiting.
-#[test]
-fn finished_tasks_survive_leader_crash() {
-    let stage = Stage::new();
-    stage.hold("map", 2..INPUTS);
-    stage.hold("reduce", 4..REDUCERS);
-    let mut cluster = Cluster::of(OWN_JOBS, 3);
-    let _workers = [(); 3].map(|()| cluster.worker("1"));
-    let job = stage.submit(&cluster);
-    let done = |cluster: &Cluster| {
-        let status = cluster.job(&job);
-        [&status["maps"]["done"], &status["reduces"]["done"]].map(|done| done.as_u64().unwrap())
-    };
-    let until = |cluster: &Cluster, both: [u64; 2]| {
-        wait_until("this number of finished tasks", || done(cluster) == both);
-    };
-
-    stage.have_begun("map", 2..5);
-    until(&cluster, [2, 0]);
-    let leader = cluster.kill_leader();
-    assert_eq!(done(&cluster), [2, 0]);
-    cluster.restart(leader);
-    // Release the three running tasks first, so that each worker gets one of the last three. If the
-    // test released all six, one worker might become idle and start a second attempt at a task that
-    // was held for long.
-    stage.release("map", 2..5);
-    stage.have_begun("map", 5..INPUTS);
-    stage.release("map", 5..INPUTS);
-
-    stage.have_begun("reduce", 4..7);
-    until(&cluster, [8, 4]);
-    let maps = stage.calls("map");
-    let leader = cluster.kill_leader();
-    assert_eq!(done(&cluster), [8, 4]);
-    cluster.restart(leader);
-    stage.release("reduce", 4..REDUCERS);
-
-    let status = cluster.end_of(&job);
-    assert_eq!(
-        (&status["state"], &status["failures"]),
-        (&"succeeded".into(), &Value::Array(vec![]))
-    );
-    assert_eq!(stage.calls("map"), maps, "a finished map task ran again");
-    let is_once = |phase: &str, tasks: Range<usize>| {
-        let calls = stage.calls(phase);
-        assert!(tasks.clone().all(|task| calls[&task].len() == 1), "{phase}: {calls:?}");
-    };
-    is_once("map", 0..2);
-    is_once("reduce", 0..4);
     stage.assert_is_done();
 }

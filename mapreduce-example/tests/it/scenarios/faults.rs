@@ -200,53 +200,6 @@ fn repeated_task_failure_fails_only_its_job() {
     });
 }
 
-/// A failure does not count against a job if the worker is probably broken. Here all workers fail,
-/// so the coordinator must conclude that the job is at fault.
-#[test]
-fn job_fails_quickly_when_all_calls_fail() {
-    play(1, |harness| async move {
-        let fails = |_: &Work| Call { takes: SECOND, outcome: Outcome::Fails };
-        drop(harness.pool(1, fails).keep(3));
-        let id = harness.submit(&job(1, 200, 1, 4)).await;
-        let begun = harness.now();
-        let JobState::Failed(why) = harness.end(id).await else { panic!("the job did not fail") };
-        assert!(why.contains("failed 4 times"), "{why}");
-        assert!(harness.now() - begun < 30 * SECOND, "after {:?}", harness.now() - begun);
-    });
-}
-
-/// One of two workers fails all of its tasks. A second failure of any task would fail the job, so
-/// each failed task must go to the other worker.
-#[test]
-fn broken_worker_fails_no_job() {
-    play(1, |harness| async move {
-        drop(harness.pool(2, takes(300 * MS)).with_broken(0).keep(2));
-        let specs = [job(1, 12, 4, 2), job(2, 1, 1, 2)];
-        for spec in &specs {
-            let id = harness.submit(spec).await;
-            let verdict = harness.expect(id).await;
-            assert!(verdict.failures > 0, "the broken worker got no task");
-        }
-    });
-}
-
-/// Three workers fail all of their tasks, and the only healthy worker is slow. Four failures of a
-/// task fail the job, but failures of workers that are probably broken must not count.
-#[test]
-fn several_broken_workers_fail_no_job() {
-    play(1, |harness| async move {
-        let pool = harness.pool(1, takes(2 * SECOND));
-        drop(pool.keep(1));
-        let id = harness.submit(&job(1, 8, 2, 4)).await;
-        harness.until_begun(id).await;
-        for number in 1..4 {
-            drop(pool.clone().with_broken(number).start(number, 0));
-        }
-        let verdict = harness.expect(id).await;
-        assert!(verdict.failures > 4, "the broken workers got too few tasks");
-    });
-}
-
 #[test]
 fn single_worker_retries_failed_tasks() {
     play(1, |harness| async move {

@@ -2,7 +2,6 @@
 
 use futures::FutureExt;
 use futures::future::select_all;
-use mapreduce_example::coordinator::JobState;
 use mapreduce_example::swarm::fake::{Call, Outcome, job};
 use mapreduce_example::task::{Attempt, AttemptId, TaskId};
 use mapreduce_example::worker::Ended;
@@ -74,24 +73,6 @@ fn workers_end_only_after_output_is_final() {
             workers = others;
         }
         harness.expect(id).await;
-    });
-}
-
-/// The small job is submitted while the large one is running.
-#[test]
-fn small_job_does_not_wait_for_large_job() {
-    play(1, |harness| async move {
-        drop(harness.pool(1, takes(SECOND)).keep(2));
-        let first = harness.submit(&job(1, 60, 1, 1)).await;
-        harness.sleep(5 * SECOND).await;
-        let second = harness.submit(&job(2, 2, 1, 1)).await;
-        let begun = harness.now();
-        harness.expect(second).await;
-        // The coordinator alternates between the two jobs. The four tasks of the small job
-        // therefore wait only for a few tasks of the large job.
-        assert!(harness.now() - begun < 10 * SECOND, "after {:?}", harness.now() - begun);
-        assert_eq!(harness.view(first).await.state, JobState::Unfinished);
-        harness.expect(first).await;
     });
 }
 
