@@ -7,7 +7,8 @@
 //!
 //! This module repeats failed requests itself. `object_store` would not say that it waits, and would not repeat
 //! a conditional write or a deletion after a broken connection. So any request may take effect twice, and a
-//! conditional write may be refused because its own first attempt has succeeded.
+//! conditional write, a deletion or the completion of an upload may be refused because its own first attempt has
+//! succeeded.
 
 use std::error::Error;
 use std::ffi::OsString;

@@ -79,9 +79,9 @@ impl Layout {
         // A job publishes results only while it owns the folder. So if the folder has results but
         // no owner, they belong to a job that has ended.
         self.refuse_results(|name| name == SUCCESS || name.starts_with(PART))?;
-        if !self.owner().put_new(self.job().into())? {
-            // Another attempt or another job has just claimed the folder.
-            return if self.is_owned()? { Ok(()) } else { Err(self.is_taken()) };
+        // If the file exists, it may still be this job's: from another attempt, or from a request that was repeated.
+        if !self.owner().put_new(self.job().into())? && !self.is_owned()? {
+            return Err(self.is_taken());
         }
         // Check for results again. Between the first check and this job's claim, another job may have claimed
         // the folder, published its results and released the folder. Look only for `_SUCCESS` this time,

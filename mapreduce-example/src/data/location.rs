@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
+use std::future::ready;
 use std::ops::Range;
 use std::path::{Component, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -490,11 +491,12 @@ impl Location {
     /// Deletes all objects below this folder.
     pub(crate) fn delete_below(&self) -> Result<(), DataError> {
         let found = self.store.list(Some(&self.path)).map_ok(|object| object.location).boxed();
-        let deleted = self.store.delete_stream(found).try_for_each(|_| async { Ok(()) });
-        match self.wait(deleted) {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed(&error)),
-        }
+        // A repeated request does not find the objects that its first attempt has deleted. Others may remain.
+        let deleted = self
+            .store
+            .delete_stream(found)
+            .filter(|result| ready(!matches!(result, Err(object_store::Error::NotFound { .. }))));
+        self.wait(deleted.try_for_each(|_| ready(Ok(())))).map_err(|error| self.failed(&error))
     }
 
     /// Copies this object to `other`, a place in the same store. In the local file system, the copy

@@ -1,10 +1,12 @@
 //! Writes large objects in parts.
 
+use std::hash::Hasher;
 use std::io::{self, Write};
 use std::mem;
 use std::ops::Range;
 
 use object_store::{MultipartUpload, ObjectStoreScheme, PutPayload};
+use twox_hash::XxHash64;
 
 use super::location::{DataError, Location};
 use super::reader::ranges;
@@ -59,6 +61,9 @@ pub(crate) struct ObjectWriter {
     upload: Option<Box<dyn MultipartUpload>>,
     parts: u64,
     written: u64,
+    /// The checksum of the parts that were sent. `None` for a local file, which may be readable although its sync
+    /// has failed.
+    checksum: Option<XxHash64>,
     failed: Option<DataError>,
 }
 
@@ -69,6 +74,7 @@ impl ObjectWriter {
         let ObjectLimits { part_bytes, parts_max, .. } = location.limits();
         let needed = bytes_expected.div_ceil((parts_max / 2).max(1));
         ObjectWriter {
+            checksum: location.local_path().is_none().then(XxHash64::default),
             location,
             part_bytes: part_bytes.max(usize::try_from(needed).unwrap_or(usize::MAX)),
             buffer: Vec::new(),
@@ -114,17 +120,31 @@ impl ObjectWriter {
         if !self.buffer.is_empty() {
             self.part()?;
         }
-        if let Some(upload) = &mut self.upload {
-            let is_stored = || self.location.head().is_ok_and(|found| found.size == self.written);
-            match self.location.protecting(|| self.location.wait(upload.complete())) {
-                Ok(_) => {}
-                // If a response was lost and the request repeated, the store may no longer know the upload.
-                Err(object_store::Error::NotFound { .. }) if is_stored() => {}
-                Err(error) => return Err(self.location.failed(&error)),
-            }
+        // If a response is lost, the store refuses the repeated request because the first one has succeeded.
+        // Each store has another error for this, so the content decides.
+        if let Some(upload) = &mut self.upload
+            && let Err(error) = self.location.protecting(|| self.location.wait(upload.complete()))
+        {
+            return match self.is_stored() {
+                Ok(true) => Ok(self.written),
+                Ok(false) | Err(_) => Err(self.location.failed(&error)),
+            };
         }
         self.upload = None;
         Ok(self.written)
+    }
+
+    /// Returns whether the object has the written bytes. Its size is not enough, because it may be an older object.
+    fn is_stored(&self) -> Result<bool, DataError> {
+        let Some(expected) = &self.checksum else { return Ok(false) };
+        if self.location.head()?.size != self.written {
+            return Ok(false);
+        }
+        let mut found = XxHash64::default();
+        for range in parts(self.written) {
+            found.write(&self.location.read_range(range)?);
+        }
+        Ok(found.finish() == expected.finish())
     }
 
     /// Returns the error of a failed write, if there was one. A job that writes through [`Write`]
@@ -146,6 +166,9 @@ impl ObjectWriter {
             none => none.insert(self.location.put_in_parts()?),
         };
         let part = mem::replace(&mut self.buffer, Vec::with_capacity(self.part_bytes));
+        if let Some(checksum) = &mut self.checksum {
+            checksum.write(&part);
+        }
         self.location
             .wait(upload.put_part(PutPayload::from(part)))
             .map_err(|error| self.location.failed(&error))
@@ -195,6 +218,7 @@ impl Drop for ObjectWriter {
     fn drop(&mut self) {
         if let Some(upload) = &mut self.upload
             && let Err(error) = self.location.wait_with_grace(upload.abort())
+            && !matches!(error, object_store::Error::NotFound { .. })
         {
             let error = self.location.failed(&error);
             tracing::warn!(%error, "cannot abort an upload, so the store may keep its parts");
@@ -229,6 +253,44 @@ mod tests {
 
         async fn abort(&mut self) -> object_store::Result<()> {
             Ok(())
+        }
+    }
+
+    /// Refuses its completion, as Azure and Google do if that request is repeated.
+    #[derive(Debug)]
+    struct Refusing;
+
+    #[async_trait]
+    impl MultipartUpload for Refusing {
+        fn put_part(&mut self, _: PutPayload) -> UploadPart {
+            Box::pin(async { Ok(()) })
+        }
+
+        async fn complete(&mut self) -> object_store::Result<PutResult> {
+            Err(object_store::Error::Generic { store: "test", source: "refused".into() })
+        }
+
+        async fn abort(&mut self) -> object_store::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn refused_completion_counts_if_a_bucket_has_the_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        for (place, stored, succeeds) in [
+            ("memory:///refused", "our text", true),
+            ("memory:///refused", "old text", false),
+            (file.to_str().unwrap(), "our text", false),
+        ] {
+            let limits = ObjectLimits { part_bytes: 3, ..ObjectLimits::LOCAL };
+            let location = Stores::new().locate(place).unwrap().with_limits(limits);
+            location.put(stored.into()).unwrap();
+            let mut writer = ObjectWriter::new(location, 0);
+            writer.upload = Some(Box::new(Refusing));
+            writer.append(b"our text").unwrap();
+            assert_eq!(writer.finish().is_ok(), succeeds, "{place}: {stored}");
         }
     }
 

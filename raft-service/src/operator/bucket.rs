@@ -91,7 +91,10 @@ impl Bucket {
         items.sort_by_key(|item| item.path == dir.join(IDENTITY));
         let progress = Progress::start("uploading", items.iter().map(|item| item.bytes).sum());
         let progress = &|bytes| progress.add(bytes);
-        Upload { store: &*self.store, prefix: &self.prefix, signal, progress }.run(&items).await?;
+        let is_local = self.local.is_some();
+        Upload { store: &*self.store, prefix: &self.prefix, is_local, signal, progress }
+            .run(&items)
+            .await?;
         self.protect_local_files().await;
         Ok(())
     }

@@ -36,6 +36,8 @@ const PARTS_MAX: u64 = 10_000;
 const PARTS_AT_ONCE: usize = 2;
 /// The time limit for each step of cleaning up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an upload looks for its object after the request that completes it has failed.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// The start of the name of a claim.
 const CLAIM: &str = "claim-";
 /// The empty file with which a backup to a directory takes that directory. A `file://` URL may name the same
@@ -58,6 +60,8 @@ pub(super) struct Upload<'a> {
     pub(super) store: &'a dyn ObjectStore,
     /// The place of the backup. The keys of all items begin with it.
     pub(super) prefix: &'a Key,
+    /// Whether the store is a local directory. A file there may be listed although its sync has failed.
+    pub(super) is_local: bool,
     /// Completes when a signal interrupts the upload, and yields the signal's name, such as `SIGTERM`.
     pub(super) signal: Shared<BoxFuture<'static, &'static str>>,
     /// Called each time the store confirms a part or a small file, with its size in bytes.
@@ -184,16 +188,21 @@ impl Upload<'_> {
         // without which the upload cannot be aborted.
         let begun = self.store.put_multipart(key).err_into();
         let mut upload = self.until_signal(CLEANUP_TIMEOUT, begun).await?;
-        self.complete_or_abort(&mut *upload, file, *bytes).await
+        self.complete_or_abort(&mut *upload, key, file, *bytes).await
     }
 
     async fn complete_or_abort(
         &self,
         upload: &mut dyn MultipartUpload,
+        key: &Key,
         file: impl AsyncRead + Unpin,
         bytes: u64,
     ) -> Outcome<()> {
-        let sent = self.until_signal(Duration::ZERO, self.send_parts(upload, file, bytes)).await;
+        let send = async {
+            self.send_parts(upload, file, bytes).await?;
+            self.complete(upload, key, bytes).await
+        };
+        let sent = self.until_signal(Duration::ZERO, send).await;
         if sent.is_err()
             && let Err(error) = clean_up(upload.abort()).await
         {
@@ -220,15 +229,24 @@ impl Upload<'_> {
                 let part = read(&mut file, len).await?;
                 sending.push(upload.put_part(part).map_ok(move |()| len));
             }
-            let Some(len) = sending.try_next().await? else { break };
+            let Some(len) = sending.try_next().await? else { return Ok(()) };
             (self.progress)(len);
         }
-        match upload.complete().await {
-            // If a response was lost and the request repeated, the store may no longer know the upload. The
-            // later check shows whether the object exists.
-            Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+    }
+
+    /// If a response is lost, the store refuses the repeated request because the first one has succeeded. Each store
+    /// has another error for this, so the list decides. Because of the claim, a listed object is this upload's.
+    async fn complete(
+        &self,
+        upload: &mut dyn MultipartUpload,
+        key: &Key,
+        bytes: u64,
+    ) -> Outcome<()> {
+        let Err(error) = upload.complete().await else { return Ok(()) };
+        let search = self.check(BTreeMap::from([(key.clone(), bytes)]));
+        let is_stored =
+            !self.is_local && matches!(timeout(SEARCH_TIMEOUT, search).await, Ok(Ok(())));
+        if is_stored { Ok(()) } else { Err(error.into()) }
     }
 
     /// Runs `work`. If a signal arrives, waits at most `grace` longer for `work`, and then returns an error.
@@ -303,6 +321,9 @@ async fn clean_up(request: impl Future<Output = object_store::Result<()>>) -> Ou
     }
 }
 
+#[cfg(all(test, feature = "cloud"))]
+mod lost_response;
+
 #[cfg(test)]
 mod tests {
     use std::sync::LazyLock;
@@ -319,11 +340,12 @@ mod tests {
 
     static ROOT: LazyLock<Key> = LazyLock::new(Key::default);
 
-    fn upload(store: &dyn ObjectStore) -> Upload<'_> {
-        Upload { store, prefix: &ROOT, signal: pending().boxed().shared(), progress: &|_| {} }
+    pub(super) fn upload(store: &dyn ObjectStore) -> Upload<'_> {
+        let signal = pending().boxed().shared();
+        Upload { store, prefix: &ROOT, is_local: false, signal, progress: &|_| {} }
     }
 
-    fn item(dir: &tempfile::TempDir, name: &str, content: &[u8]) -> Item {
+    pub(super) fn item(dir: &tempfile::TempDir, name: &str, content: &[u8]) -> Item {
         let path = dir.path().join(name);
         std::fs::write(&path, content).unwrap();
         Item { path, key: name.into(), bytes: content.len() as u64 }
@@ -460,10 +482,25 @@ mod tests {
         for (part, words) in cases {
             let store = InMemory::new();
             let mut failing = Failing { part, is_aborted: false };
-            let signal = sleep(Duration::from_secs(1)).map(|()| "SIGTERM").boxed().shared();
+            let signal = sleep(2 * SEARCH_TIMEOUT).map(|()| "SIGTERM").boxed().shared();
             let upload = Upload { signal, ..upload(&store) };
-            let error = upload.complete_or_abort(&mut failing, &b"text"[..], 4).await.unwrap_err();
+            let error = upload
+                .complete_or_abort(&mut failing, &"a".into(), &b"text"[..], 4)
+                .await
+                .unwrap_err();
             assert!(error.to_string().contains(words) && failing.is_aborted, "{error}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_completion_counts_if_a_bucket_has_the_object() {
+        let store = InMemory::new();
+        let key = Key::from("a");
+        store.put(&key, "text".into()).await.unwrap();
+        let mut failing = Failing { part: || ready(Ok(())).boxed(), is_aborted: false };
+        upload(&store).complete(&mut failing, &key, 4).await.unwrap();
+        upload(&store).complete(&mut failing, &key, 5).await.unwrap_err();
+        let local = Upload { is_local: true, ..upload(&store) };
+        local.complete(&mut failing, &key, 4).await.unwrap_err();
     }
 }
