@@ -6,20 +6,24 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use axum::Router;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use axum::routing::get;
 use raft_dashboard::Page;
-use raft_rsm::{Consistency, Raft};
-use raft_service::http::Routes;
+use raft_rsm::{Consistency, Raft, Status, host_in};
+use raft_service::http::{Caller, HttpError, Json, Routes};
 use serde_json::{Value, json};
 
 pub(crate) use self::server::Server;
 use crate::cli::jobs::{summary_json, view_json};
 use crate::coordinator::{Answer, Coordinator, JobState, JobSummary, JobView, Query, RunningView};
-use crate::progress::readable;
+use crate::progress::{Idle, readable};
 use crate::task::{JobId, JobSpec, TaskId};
 
 /// The page lists at most this many jobs.
 const JOBS_MAX: usize = 50;
-/// The page shows the details of at most this many jobs.
+/// A sample has the details of at most this many jobs. The page asks [`job`] for those of any other.
 const DETAILS_MAX: usize = 5;
 /// The details of a job list at most this many attempts and at most this many workers.
 const ROWS_MAX: usize = 32;
@@ -27,13 +31,16 @@ const ROWS_MAX: usize = 32;
 const NO_ANSWER: &str = "The coordinator does not answer. The figures may be outdated.";
 const NO_LEADER: &str =
     "This node of the coordinator knows no leader. The figures may be outdated.";
+const STOPPED: &str = "This node has stopped; its log says why.";
 
 /// The live page of the jobs.
 pub(crate) struct Dashboard {
     page: Page,
     /// The state in the latest sample.
     state: Value,
+    created_at: Instant,
     sampled_at: Instant,
+    idle: Idle,
     /// For each job in the latest sample: the bytes that its finished map tasks have read, the bytes that
     /// its finished reduce tasks have read, and the number of finished tasks. `None` while the node may
     /// still be replaying old log entries, whose work must not show up in the current rates.
@@ -45,7 +52,9 @@ impl Dashboard {
         Dashboard {
             page: Page::new(include_str!("dashboard/jobs.html")),
             state: json!({ "cluster": has_cluster_page, "count": 0, "jobs": [], "details": [] }),
+            created_at: Instant::now(),
             sampled_at: Instant::now(),
+            idle: Idle::default(),
             totals: None,
         }
     }
@@ -77,21 +86,29 @@ impl Dashboard {
     pub(crate) fn routes(&self) -> Routes<Coordinator> {
         Routes::without_machine()
             .version(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"))
+            .merge(Router::new().route("/jobs/{id}", get(job)))
             .front_page(self.page.clone())
     }
 
     /// Updates the page until the node stops.
     pub(crate) async fn follow(mut self, raft: Raft<Coordinator>) {
-        while raft.status().running {
-            self.sample_node(&raft).await;
-            tokio::time::sleep(Page::SAMPLE_EACH).await;
+        while let status @ Status { running: true, .. } = raft.status() {
+            if status.is_witness() {
+                self.state["witness"] = where_jobs_are(&status).into();
+                self.page.publish(&self.state, &json!({}), false);
+            } else {
+                self.sample_node(&raft, &status).await;
+            }
+            let _ = tokio::time::timeout(Page::SAMPLE_EACH, raft.stopped()).await;
         }
+        self.state["stopped"] = true.into();
+        self.state["warning"] = STOPPED.into();
+        self.page.publish(&self.state, &json!({}), true);
     }
 
     /// Samples the jobs from the local replica. Stale queries need no leader, so this works on
-    /// every node.
-    async fn sample_node(&mut self, raft: &Raft<Coordinator>) {
-        let status = raft.status();
+    /// every full node.
+    async fn sample_node(&mut self, raft: &Raft<Coordinator>, status: &Status) {
         let is_watched = self.page.is_watched();
         let ask = |query| raft.query_with(query, Consistency::Stale);
         let Ok(Answer::Jobs(mut jobs)) = ask(Query::Jobs).await else {
@@ -123,6 +140,9 @@ impl Dashboard {
         self.state["jobs"] = jobs.iter().take(JOBS_MAX).map(summary_json).collect();
         self.state["details"] = details.into();
         self.state["warning"] = warning.into();
+        // Without a leader, no worker can take a task.
+        let known = if warning.is_none() { jobs } else { &[] };
+        self.state["lacks_workers"] = self.idle.lasts(known, self.created_at.elapsed()).into();
         let [map, reduce, tasks] = self.advance_totals(jobs);
         let values = match warning {
             None => json!({ "map": map, "reduce": reduce, "tasks": tasks }),
@@ -157,6 +177,38 @@ impl Dashboard {
     }
 }
 
+/// A witness has no state, so its page names the full nodes. It does not know their HTTP ports.
+fn where_jobs_are(status: &Status) -> String {
+    let witnesses = status.witnesses();
+    let mut text =
+        "This node is a witness, and has no jobs. Open this page at a full node".to_owned();
+    let full = status.configuration.members().into_iter().filter(|it| !witnesses.contains(&it.id));
+    for (at, member) in full.enumerate() {
+        let separator = if at == 0 { ":" } else { "," };
+        text += &format!("{separator} node {} on {}", member.id, host_in(&member.address));
+    }
+    text + "."
+}
+
+/// Serves the details of one job, from the local replica.
+async fn job(
+    caller: Caller<Coordinator>,
+    Path(id): Path<String>,
+) -> Result<Json<Value>, HttpError> {
+    let unknown = || {
+        let message = format!("job {id} does not exist, or the coordinator has forgotten it");
+        HttpError::new(StatusCode::NOT_FOUND, "no-job", message)
+    };
+    let job = JobId(id.parse().map_err(|_| unknown())?);
+    let ask = |query| caller.query_with(query, Consistency::Stale);
+    if let Answer::Job(Some(view)) = ask(Query::Job(job)).await?
+        && let Answer::Spec(spec) = ask(Query::Spec(job)).await?
+    {
+        return Ok(Json(details_json(&view, spec.as_deref())));
+    }
+    Err(unknown())
+}
+
 /// Returns the details of a job: the output of `status --json`, extended by the oldest attempts,
 /// their inputs, and the workers.
 fn details_json(view: &JobView, spec: Option<&JobSpec>) -> Value {
@@ -181,4 +233,59 @@ fn details_json(view: &JobView, spec: Option<&JobSpec>) -> Value {
         json!({ "id": id.to_string(), "running": attempts.len(), "slow": slow })
     }));
     details
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use test_support::Browser;
+
+    use super::*;
+    use crate::coordinator::{Phase, Progress};
+
+    #[test]
+    fn page_warns_only_of_a_lasting_lack_of_workers() {
+        let Some(browser) = Browser::start() else { return };
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let _entered = runtime.enter();
+        let options = raft_service::http::Options::new("127.0.0.1:0");
+        let server = runtime.block_on(raft_service::http::Server::bind(options)).unwrap();
+        let url = format!("http://{}/", server.address());
+        let mut dashboard = Dashboard::new(false);
+        server.serve_page(dashboard.page.router());
+        let summary = JobSummary {
+            id: JobId(1),
+            job: "sort".to_owned(),
+            state: JobState::Unfinished,
+            phase: Phase::Map,
+            maps: Progress::default(),
+            reduces: Progress::default(),
+            running: 0,
+        };
+        let view = JobView {
+            summary: summary.clone(),
+            output: String::new(),
+            state: JobState::Unfinished,
+            age: Duration::ZERO,
+            running: Vec::new(),
+            failures: Vec::new(),
+        };
+        // The page repeats a last sample for each new connection, so the browser cannot miss it.
+        let mut publish_later = |jobs: &[JobSummary]| {
+            let earlier = dashboard.created_at.checked_sub(Duration::from_secs(5));
+            dashboard.created_at = earlier.unwrap();
+            dashboard.publish(jobs, vec![details_json(&view, None)], None, true);
+        };
+        let busy = JobSummary { id: JobId(2), running: 1, ..summary.clone() };
+        let jobs = [summary, busy];
+        publish_later(&jobs);
+        publish_later(&jobs);
+        publish_later(&jobs[..1]);
+        browser.open(&url);
+        browser.shows("#details", "Job 1");
+        assert_eq!(browser.evaluate("document.querySelectorAll('.warning').length"), 0);
+        publish_later(&jobs[..1]);
+        browser.shows("#details .warning", "No worker");
+    }
 }

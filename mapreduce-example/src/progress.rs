@@ -11,7 +11,9 @@ use raft_service::Failure;
 pub(crate) use raft_service::stdio::size as bytes;
 use url::{Position, Url};
 
-use crate::coordinator::{Clerk, ClerkError, JobState, JobView, Phase, Progress, WorkerId};
+use crate::coordinator::{
+    Clerk, ClerkError, JobState, JobSummary, JobView, Phase, Progress, WorkerId,
+};
 use crate::data::Stores;
 use crate::stdio::{one_line, tell};
 use crate::task::JobId;
@@ -55,11 +57,30 @@ pub(crate) async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure
     }
 }
 
+/// Tells a lasting lack of workers from the short gap between two tasks.
+#[derive(Default)]
+pub(crate) struct Idle {
+    /// Since when no task has run or finished, and the number of finished tasks.
+    since: Option<(Duration, u64)>,
+}
+
+impl Idle {
+    /// Returns whether a job is unfinished, and no task of `jobs` has run or finished for some seconds.
+    pub(crate) fn lasts(&mut self, jobs: &[JobSummary], now: Duration) -> bool {
+        let done = jobs.iter().map(|job| u64::from(job.maps.done) + u64::from(job.reduces.done));
+        let done: u64 = done.sum();
+        let has_work = jobs.iter().any(|job| job.state == JobState::Unfinished);
+        let is_idle = has_work && jobs.iter().all(|job| job.running == 0);
+        let earlier = self.since.filter(|(_, before)| *before == done);
+        self.since = is_idle.then_some(earlier.unwrap_or((now, done)));
+        self.since.is_some_and(|(since, _)| now >= since + IDLE_WARN_AFTER)
+    }
+}
+
 /// Why a job does not advance, for a user who waits for it.
 #[derive(Default)]
 struct Warnings {
-    /// Since when no task has run or finished, and the number of finished tasks.
-    idle: Option<(Duration, u32)>,
+    idle: Idle,
     has_told_of_wait: bool,
     /// The workers of the failures that were last seen.
     failed: BTreeSet<WorkerId>,
@@ -81,13 +102,9 @@ impl Warnings {
             }
         }
         self.failed.retain(|worker| view.failures.iter().any(|it| it.worker == *worker));
-        let done = view.summary.maps.done.saturating_add(view.summary.reduces.done);
-        if view.summary.running > 0 || self.idle.is_some_and(|(_, before)| before != done) {
-            self.idle = None;
-            self.has_told_of_wait = false;
-        } else if now >= self.idle.get_or_insert((now, done)).0 + IDLE_WARN_AFTER
-            && !mem::replace(&mut self.has_told_of_wait, true)
-        {
+        let waits = self.idle.lasts(std::slice::from_ref(&view.summary), now);
+        let has_told = mem::replace(&mut self.has_told_of_wait, waits);
+        if waits && !has_told {
             warnings.push(WAITS_FOR_WORKER.to_owned());
         }
         warnings
@@ -205,7 +222,7 @@ pub(crate) fn seconds(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::coordinator::{self, JobSummary};
+    use crate::coordinator;
     use crate::task::{Attempt, TaskId};
 
     #[test]
@@ -231,7 +248,7 @@ mod tests {
         let mut at = |view: &JobView, seconds| warnings.about(view, Duration::from_secs(seconds));
         assert_eq!([0, 4, 5, 60].map(|seconds| at(&view, seconds).len()), [0, 0, 1, 0]);
         view.summary.maps.done = 1;
-        assert_eq!([61, 62, 66, 67].map(|seconds| at(&view, seconds).len()), [0, 0, 0, 1]);
+        assert_eq!([61, 65, 66, 67].map(|seconds| at(&view, seconds).len()), [0, 0, 1, 0]);
         let text = "no share".to_owned();
         let failure = coordinator::Failure {
             task: TaskId::Map(0),

@@ -433,7 +433,7 @@ fn page_of_a_host_shows_a_group_that_needs_attention() {
     browser.shows("#groups .big", "1");
     browser.shows("#attention", "has panicked");
     browser.evaluate("document.querySelector('#attention a').click()");
-    browser.shows("#group", &format!("Group {BROKEN}: machine <b>other"));
+    browser.shows("#found", &format!("Group {BROKEN}: machine <b>other"));
 }
 
 #[test]

@@ -67,6 +67,7 @@ fn page_follows_join_death_failover_and_lost_majority() {
     });
     follows(&browser, "a failover", since, "#leader", &format!("Node [^{dead}]"));
     browser.shows("#warnings", "If one more voter fails");
+    browser.shows("#health", "needs attention");
     browser.wait_for("!document.querySelector('#warnings .red')");
     // The last figures of the dead node are outdated.
     let figures = format!("[...document.querySelectorAll('#node-{dead} td')].slice(3)");

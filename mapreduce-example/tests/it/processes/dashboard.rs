@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use test_support::proxy::Configuration;
 use test_support::{Browser, eventually};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, job_of};
 use super::{Folder, OWN_JOBS, PROGRAM, start};
 
 fn page_address(line: &str) -> Option<String> {
@@ -76,6 +76,54 @@ fn page_of_coordinator_shows_file_name_as_text() {
     assert_eq!(browser.evaluate("document.querySelectorAll('img, i').length"), 0);
     browser.evaluate("document.querySelector('#cluster').click()");
     browser.shows("#leader", "Node 1");
+}
+
+#[test]
+fn page_opens_the_reason_of_an_older_failed_job() {
+    let Some(browser) = Browser::start() else { return };
+    let (cluster, address) = cluster_with_page(OWN_JOBS);
+    let worker = cluster.worker("1");
+    let folder = Folder::of_the_book(2, 1);
+    let job = ["submit", "--job", "clumsy", "--arg", "how=error in map", "--failures", "1"];
+    let places = ["--input", &folder.pattern(), "--output", &folder.output(), "--json"];
+    let failed = job_of(&cluster.run(&[&job[..], &places].concat()).ok());
+    assert_eq!(cluster.end_of(&failed)["state"], "failed");
+    drop(worker);
+    for _ in 0..5 {
+        cluster.submit(&Folder::of_the_book(1, 1), &[]).ok();
+    }
+    browser.open(&format!("http://{address}/"));
+    browser.shows("#jobs", "reason");
+    browser.evaluate("[...document.querySelectorAll('#jobs a')].at(-1).click()");
+    browser.shows("#found .warning", "it would not");
+    browser.evaluate("location.hash = 99999");
+    browser.shows("#found", "Job 99999 does not exist");
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
+fn pages_of_a_witness_name_its_role_and_its_stop() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = Cluster::new(PROGRAM, 3);
+    (1..=2).for_each(|id| cluster.restart_with(id, &["--init"]));
+    cluster.restart_with(3, &["--init", "--witness", "--http", "127.0.0.1:0"]);
+    let address =
+        eventually("the page", || cluster.node(3).logged().lines().find_map(page_address));
+    browser.open(&format!("http://{address}/cluster"));
+    browser.shows("h1", "witness");
+    browser.shows("#health", "healthy");
+    browser.open(&format!("http://{address}/"));
+    browser.shows("#jobs", "at a full node: node 1 on 127.");
+    browser.shows("h1", "witness");
+    assert_eq!(browser.evaluate("document.querySelectorAll('.warning').length"), 0);
+
+    let mut stream = test_support::http::connect(&address);
+    write!(stream, "GET /v1/status HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+    stream.read_exact(&mut [0]).unwrap();
+    cluster.terminate(3);
+    let mut events = String::new();
+    let _ = stream.read_to_string(&mut events);
+    assert!(events.contains("This node has stopped"), "{events}");
 }
 
 #[test]
