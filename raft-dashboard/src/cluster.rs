@@ -9,8 +9,10 @@ mod charts;
 mod peers;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::pin::pin;
 use std::time::SystemTime;
 
+use futures::future::select;
 use raft_rsm::{Client, Configuration, NodeId, Raft, StateMachine, Status};
 use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -55,17 +57,21 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'
     let mut readings = VecDeque::from([Reading::of(&raft)]);
     let mut leader_since = Instant::now();
     while let Some(previous) = readings.back().filter(|previous| previous.status.running) {
-        ticks.tick().await;
+        // The process ends soon after the node, so the last sample does not wait for a tick.
+        select(pin!(ticks.tick()), pin!(raft.stopped())).await;
         let now = Reading::of(&raft);
         let own = &now.status;
         let leadership = |status: &Status| leader(status).map(|leader| (leader, status.term));
         if leadership(own) != leadership(&previous.status) {
             leader_since = now.at;
         }
-        let state = if page.is_watched() {
+        // Browsers that connect later get the last sample too.
+        let state = if page.is_watched() || !own.running {
             peers.stay_in(raft.cluster_id());
             let answers = peers.ask(own).await;
+            let cut = peers.cut_links(&answers);
             let mut evidence = Evidence::new(&answers, SystemTime::now());
+            evidence.cut = &cut;
             evidence.earlier = (readings.len() == READINGS_MAX).then(|| &readings[0].status);
             let mut state = state_json(own, evidence, leader_since.elapsed().as_secs());
             state["service"] = json!(service);
@@ -107,7 +113,7 @@ pub fn state_json(own: &Status, mut evidence: Evidence<'_>, leader_seconds: u64)
             "id": id.to_string(),
             "address": configuration.member(id).map(|member| &*member.address),
             "membership": membership(configuration, id),
-            "is_witness": witnesses.contains(&id),
+            "is_witness": witnesses.contains(&id) || status.is_some_and(Status::is_witness),
             "unreachable": answer.is_some_and(Result::is_err),
             "has_lost_vote": configuration.is_voter(id) && is_other_disk,
             "catch_up": catch_up.map(|it| json!({

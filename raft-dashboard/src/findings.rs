@@ -8,10 +8,12 @@
 //! |---|---|
 //! | `node` | the findings about one node |
 //! | `cluster` | majorities, leaders, and nodes that do not belong together |
+//! | `links` | tests which members reach each other; the only file with I/O |
 //! | `freshest` | chooses the status whose configuration counts |
 
 mod cluster;
 mod freshest;
+pub mod links;
 mod node;
 
 use std::cmp::Reverse;
@@ -19,10 +21,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::SystemTime;
 
-use raft_rsm::{ClientError, ClusterId, Identity, Impairment, NodeId, Role, Status};
+use raft_rsm::{ClientError, ClusterId, Identity, Impairment, NodeId, Role, Status, Trouble};
 use serde_json::{Value, json};
 
 pub use self::freshest::freshest;
+use self::links::Link;
 pub(crate) use self::node::of_tls;
 
 /// The status of each node that was asked, or the error if the node gave none.
@@ -101,6 +104,7 @@ kinds! {
     OtherIncarnation = "other-incarnation", Unsafe;
     NotVoterYet = "not-voter-yet", Unsafe;
     Waiting = "waiting", Unsafe;
+    CutLink = "cut-link", Unsafe;
     Silent = "silent", Unsafe;
     KnowsNoLeader = "knows-no-leader", Unsafe;
     Repairing = "repairing", Unsafe;
@@ -199,6 +203,8 @@ pub struct Evidence<'e> {
     pub found: &'e [(NodeId, String, Identity)],
     /// The errors of the listed addresses that do not answer, and belong to no known node.
     pub unknown: &'e [ClientError],
+    /// The links that have failed their test.
+    pub cut: &'e [Link],
 }
 
 impl<'e> Evidence<'e> {
@@ -213,6 +219,7 @@ impl<'e> Evidence<'e> {
             cluster: None,
             found: &[],
             unknown: &[],
+            cut: &[],
         }
     }
 
@@ -225,6 +232,7 @@ impl<'e> Evidence<'e> {
             members.map(|it| it.id).chain(self.answers.keys().copied()).collect();
         let mut findings = cluster::findings(&judge);
         findings.extend(ids.into_iter().flat_map(|id| node::findings(&judge, id)));
+        findings.extend(links::findings(&judge));
         findings.sort_by_key(|it| (Reverse(it.severity), it.kind));
         findings
     }
@@ -264,6 +272,17 @@ impl<'e> Judge<'e> {
         self.freshest.map(Status::witnesses).unwrap_or_default()
     }
 
+    /// Returns the remedy for the full disk of one of these nodes.
+    fn remedy_for_disks(&self, nodes: &[NodeId]) -> &'static str {
+        match self.witnesses().iter().any(|id| nodes.contains(id)) {
+            true => {
+                "start each full node that is down, because the witness keeps its log until then; otherwise \
+                     free some space, or enlarge the disk"
+            }
+            false => "free some space",
+        }
+    }
+
     /// A leader that gives no status may still serve. So the word of its followers counts too.
     fn has_leader(&self) -> bool {
         let is_newest = |it: &&Status| self.freshest.is_some_and(|newest| newest.term == it.term);
@@ -290,22 +309,30 @@ impl<'e> Judge<'e> {
 
     /// Returns each impairment of the node once, whether the node itself or its leader reports it.
     fn impairments(&self, id: NodeId) -> Vec<Impairment> {
-        let own = self.status(id);
-        // A node lists only its main impairment.
-        let flags = [
-            own.is_some_and(|it| it.disk_full).then_some(Impairment::DiskFull),
-            own.is_some_and(|it| it.machine_hangs).then_some(Impairment::MachineHangs),
-        ];
-        let listed = own.into_iter().chain(self.leader()).flat_map(|it| &it.impaired);
+        let own = self.status(id).into_iter().flat_map(Status::troubles).filter_map(impairment_of);
+        let listed = self.leader().into_iter().flat_map(|it| &it.impaired);
         let listed = listed.filter(|(member, _)| *member == id).map(|(_, impairment)| *impairment);
         let mut all = Vec::new();
-        for impairment in flags.into_iter().flatten().chain(listed) {
+        for impairment in own.chain(listed) {
             if !all.contains(&impairment) {
                 all.push(impairment);
             }
         }
         all
     }
+}
+
+/// Returns the name under which a leader reports this trouble of a follower.
+fn impairment_of(trouble: Trouble) -> Option<Impairment> {
+    let names = [
+        (Trouble::CannotStore, Impairment::DiskFull),
+        (Trouble::DiskFull, Impairment::DiskFull),
+        (Trouble::MachineHangs, Impairment::MachineHangs),
+        (Trouble::Restoring, Impairment::Restoring),
+        (Trouble::RefusesClients, Impairment::RefusesClients),
+        (Trouble::Lagging, Impairment::Lagging),
+    ];
+    names.into_iter().find_map(|(it, impairment)| (it == trouble).then_some(impairment))
 }
 
 #[cfg(test)]

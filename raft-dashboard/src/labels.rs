@@ -1,6 +1,7 @@
 //! Texts that the page, the metrics and `raft-service` share: the names of roles and refusals.
 
-use raft_rsm::{CatchUp, NodeId, Role, Status};
+use raft_rsm::raft_core::Member;
+use raft_rsm::{CatchUp, ClusterId, Identity, NodeId, Role, Status};
 
 /// Returns how many messages and requests the node has refused, by reason. In a healthy cluster,
 /// these numbers do not grow.
@@ -41,6 +42,13 @@ pub fn role(status: &Status) -> &'static str {
         Role::Candidate => "candidate",
         Role::Leader => "leader",
     }
+}
+
+/// Returns whether the configuration shows that this member is a witness.
+#[must_use]
+pub fn is_witness(member: &Member) -> bool {
+    let identity = |incarnation| Identity { cluster: ClusterId(0), node: member.id, incarnation };
+    member.incarnation.is_some_and(|it| identity(it).is_witness())
 }
 
 /// Returns the progress of node `id`, if it is catching up. The leader knows more than the node itself, so

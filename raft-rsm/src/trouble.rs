@@ -3,11 +3,13 @@
 
 use std::fmt;
 
-use crate::Status;
+use crate::{Impairment, Status};
 
-/// A reason why a replica needs attention. Its `Display` text is a phrase without a subject, such as "knows
-/// no leader", to be printed after the name of the replica.
+/// A reason why a replica needs attention: see [`Status::troubles`]. Its `Display` text is a phrase without a subject,
+/// such as "knows no leader", to be printed after the name of the replica.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[doc(alias = "health", alias = "readiness")]
 pub enum Trouble {
     /// The replica is stopping, or has stopped.
     Stopped,
@@ -33,36 +35,71 @@ pub enum Trouble {
     MigrationFails,
     /// The replica lists itself in [`Status::outvoted`].
     Outvoted,
+    /// See [`Status::replay_differs_at`].
+    ReplayDiffers,
+    /// See [`Impairment::Restoring`].
+    Restoring,
+    /// See [`Impairment::RefusesClients`].
+    RefusesClients,
+    /// See [`Impairment::Lagging`].
+    Lagging,
+    /// See [`Status::overload`].
+    Overloaded,
+    /// See [`Refused::snapshots_too_long`](crate::Refused::snapshots_too_long).
+    SnapshotTooLong,
 }
 
-impl Trouble {
-    /// Returns the troubles in a status. Those that prevent service come first.
-    pub fn all(status: &Status) -> impl Iterator<Item = Trouble> + use<> {
-        let lacks_entries = status.durable < status.commit;
-        let differs = status.diverged.is_some() || !status.outvoted.is_empty();
+impl Status {
+    /// Returns the reasons why this node needs attention. A healthy node has none, and those that
+    /// [prevent service](Trouble::prevents_service) come first.
+    ///
+    /// The result describes only this node, and not the other members. A healthy [witness](Status::is_witness) has no
+    /// trouble either, although it serves no requests. The [guide](crate::guide::embedding#run-under-a-supervisor)
+    /// shows a readiness probe.
+    pub fn troubles(&self) -> impl Iterator<Item = Trouble> + use<> {
+        let is_impaired = |impairment| self.impaired.contains(&(self.id, impairment));
+        let lacks_entries = self.durable < self.commit;
+        let differs = self.diverged.is_some() || !self.outvoted.is_empty();
         let all = [
-            (!status.running).then_some(Trouble::Stopped),
-            status.is_removed().then_some(Trouble::Removed),
-            status.outvoted.contains(&status.id).then_some(Trouble::Outvoted),
-            status.waits_for.as_ref().map(|_| Trouble::Waits),
-            status.lost.map(|_| Trouble::Repairing),
-            (status.disk_full && lacks_entries).then_some(Trouble::CannotStore),
-            status.machine_hangs.then_some(Trouble::MachineHangs),
-            status.leader.is_none().then_some(Trouble::NoLeader),
+            (!self.running).then_some(Trouble::Stopped),
+            self.is_removed().then_some(Trouble::Removed),
+            self.outvoted.contains(&self.id).then_some(Trouble::Outvoted),
+            self.waits_for.as_ref().map(|_| Trouble::Waits),
+            self.lost.map(|_| Trouble::Repairing),
+            (self.disk_full && lacks_entries).then_some(Trouble::CannotStore),
+            self.machine_hangs.then_some(Trouble::MachineHangs),
+            self.leader.is_none().then_some(Trouble::NoLeader),
             differs.then_some(Trouble::Diverged),
-            (status.disk_full && !lacks_entries).then_some(Trouble::DiskFull),
-            status.snapshot_refusal.as_ref().map(|_| Trouble::RefusesSnapshots),
-            status
-                .migration_trial
+            (self.disk_full && !lacks_entries).then_some(Trouble::DiskFull),
+            self.snapshot_refusal.as_ref().map(|_| Trouble::RefusesSnapshots),
+            self.migration_trial
                 .as_ref()
                 .and_then(|it| it.failure.as_ref())
                 .map(|_| Trouble::MigrationFails),
+            self.replay_differs_at.map(|_| Trouble::ReplayDiffers),
+            is_impaired(Impairment::Restoring).then_some(Trouble::Restoring),
+            is_impaired(Impairment::RefusesClients).then_some(Trouble::RefusesClients),
+            is_impaired(Impairment::Lagging).then_some(Trouble::Lagging),
+            self.overload.as_ref().map(|_| Trouble::Overloaded),
+            (self.refused.snapshots_too_long > 0).then_some(Trouble::SnapshotTooLong),
         ];
         all.into_iter().flatten()
     }
+}
 
-    /// Returns the code with which a readiness probe fails, or `None` if the replica can serve requests
-    /// despite this trouble.
+impl Trouble {
+    /// Returns whether requests should go to another node while this trouble lasts. A restart seldom helps, because
+    /// the node may only be waiting for the others.
+    ///
+    /// The result is `false` if requests only wait, or if the other nodes are likely to have the same trouble. For
+    /// example, an overload must not take all nodes out of service.
+    #[must_use]
+    pub fn prevents_service(self) -> bool {
+        self.unready_code().is_some()
+    }
+
+    /// Returns the error code with which the probe `/readyz` of `raft-service` fails, or `None` if this trouble does
+    /// not prevent service. The codes never change, and several troubles may share one.
     #[must_use]
     pub fn unready_code(self) -> Option<&'static str> {
         match self {
@@ -77,7 +114,13 @@ impl Trouble {
             Trouble::Diverged
             | Trouble::DiskFull
             | Trouble::RefusesSnapshots
-            | Trouble::MigrationFails => None,
+            | Trouble::MigrationFails
+            | Trouble::ReplayDiffers
+            | Trouble::Restoring
+            | Trouble::RefusesClients
+            | Trouble::Lagging
+            | Trouble::Overloaded
+            | Trouble::SnapshotTooLong => None,
         }
     }
 }
@@ -106,6 +149,12 @@ impl fmt::Display for Trouble {
             Trouble::DiskFull => "has a full disk; free some space",
             Trouble::RefusesSnapshots => "refuses its snapshots, so its log keeps growing",
             Trouble::MigrationFails => "holds a new version back, because its trial has failed",
+            Trouble::ReplayDiffers => "has given other responses in its replay than in their first run",
+            Trouble::Restoring => return Impairment::Restoring.fmt(f),
+            Trouble::RefusesClients => return Impairment::RefusesClients.fmt(f),
+            Trouble::Lagging => return Impairment::Lagging.fmt(f),
+            Trouble::Overloaded => "is overloaded",
+            Trouble::SnapshotTooLong => "has refused a snapshot as too long",
         })
     }
 }

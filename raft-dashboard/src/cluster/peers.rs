@@ -1,14 +1,16 @@
-//! Asks the other members for their status. Each member has at most one call in flight, and a
+//! Asks the other members for their status, and tests their links. Each member has at most one call in flight, and a
 //! member that hangs does not delay the samples.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::FutureExt;
 use raft_rsm::{Client, ClientError, NodeId, Status};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 
 use crate::findings::Answers;
+use crate::findings::links::{self, Link};
 
 /// How long a sample waits for answers. A later answer counts for the next sample.
 const WAIT_MAX: Duration = Duration::from_millis(150);
@@ -16,6 +18,15 @@ const WAIT_MAX: Duration = Duration::from_millis(150);
 /// A member counts as unreachable while a call to it has been pending for longer than this, and for more than
 /// twice the time of its previous answer.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
+
+/// A link counts as cut if no packet returns within this time.
+const LINK_WAIT: Duration = Duration::from_secs(3);
+
+/// The test of a link that is under way, and the result of the previous one.
+struct LinkTest {
+    running: JoinHandle<bool>,
+    was_cut: bool,
+}
 
 /// The latest information about a member.
 #[derive(Default)]
@@ -32,16 +43,18 @@ pub(super) struct Peers {
     client: Client<()>,
     reports: BTreeMap<NodeId, Report>,
     calls: JoinSet<(NodeId, Result<Status, ClientError>)>,
+    links: BTreeMap<Link, LinkTest>,
 }
 
 impl Peers {
     pub(super) fn new(client: Client<()>) -> Peers {
-        Peers { client, reports: BTreeMap::new(), calls: JoinSet::new() }
+        Peers { client, reports: BTreeMap::new(), calls: JoinSet::new(), links: BTreeMap::new() }
     }
 
     /// Drops all calls and answers, so that the next browser sees no outdated status.
     pub(super) fn forget(&mut self) {
         self.reports.clear();
+        self.links.clear();
         self.calls = JoinSet::new();
     }
 
@@ -69,6 +82,29 @@ impl Peers {
         answers
     }
 
+    /// Keeps one test of each link under way, and returns the links that have failed their latest one. The results of a
+    /// node that has stopped answering are dropped, so that they cannot outlast its restart.
+    pub(super) fn cut_links(&mut self, answers: &Answers) -> Vec<Link> {
+        let mut earlier = std::mem::take(&mut self.links);
+        for link in links::testable(answers) {
+            let start = |was_cut| {
+                let client = self.client.clone();
+                let is_cut =
+                    async move { links::test(&client, link, LINK_WAIT).await == Ok(Some(false)) };
+                LinkTest { running: tokio::spawn(is_cut), was_cut }
+            };
+            let test = match earlier.remove(&link) {
+                Some(mut test) => match (&mut test.running).now_or_never() {
+                    Some(is_cut) => start(is_cut.unwrap_or(false)),
+                    None => test,
+                },
+                None => start(false),
+            };
+            self.links.insert(link, test);
+        }
+        self.links.iter().filter(|(_, test)| test.was_cut).map(|(link, _)| *link).collect()
+    }
+
     /// Restricts the calls to the node's own cluster, if it is known.
     pub(super) fn stay_in(&self, cluster: Option<raft_rsm::ClusterId>) {
         if let Some(cluster) = cluster {
@@ -89,5 +125,29 @@ impl Peers {
                 self.calls.spawn(async move { (id, client.status(id).await) });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rsm::testing::{Counter, TestCluster};
+
+    use super::*;
+
+    #[test]
+    fn link_is_shown_as_cut_until_it_heals() {
+        let cluster = TestCluster::start(3, Counter::default);
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let mut peers = Peers::new(cluster.client().erased());
+        let mut cut_links = || {
+            runtime.block_on(async {
+                let answers = peers.ask(&cluster.node(NodeId(1)).status()).await;
+                peers.cut_links(&answers)
+            })
+        };
+        cluster.network().cut(NodeId(3), NodeId(2));
+        test_support::wait_until("the cut", || cut_links() == [[NodeId(2), NodeId(3)]]);
+        cluster.network().heal();
+        test_support::wait_until("no cut", || cut_links().is_empty());
     }
 }

@@ -41,7 +41,7 @@ fn of_availability(judge: &Judge<'_>, members: &Configuration) -> Option<Finding
     let is_full = |id: NodeId| judge.impairments(id).contains(&Impairment::DiskFull);
     let Some(spare) = spare_voters(members, |voter| has_failed(judge, voter)) else {
         let problem = "too few voters can be reached, and with no majority, no command can commit";
-        let remedy = "start the missing voters, or repair the network; if their data is lost, see docs/backups.md";
+        let remedy = remedy_without_majority(judge, members);
         let mut finding = Finding::new(Kind::NoMajority, Vec::new(), problem, remedy);
         // A leader without a majority steps down within an election timeout. So if a node still leads, the
         // voters may be cut off only from the one who asks.
@@ -55,15 +55,22 @@ fn of_availability(judge: &Judge<'_>, members: &Configuration) -> Option<Finding
     }
     if let Some(witness) = judge.leader().filter(|leader| leader.is_witness()) {
         let problem = format!("node {} leads, but is a witness, and serves no clients", witness.id);
-        let remedy =
-            "if this lasts, start the other full node, because the witness can send no snapshot";
+        let remedy = "if this lasts, start the full nodes, because the witness can send no snapshot; if their data is \
+             lost, see docs/witness.md";
         return Some(Finding::new(Kind::NoLeader, vec![witness.id], &problem, remedy));
     }
     let lacks_room = judge.leader().is_some_and(|leader| is_full(leader.id))
         || spare_voters(members, |voter| has_failed(judge, voter) || is_full(voter.id)).is_none();
     if lacks_room {
         let problem = "the cluster refuses commands, because disks are full";
-        return Some(Finding::new(Kind::NoRoom, Vec::new(), problem, "free some space"));
+        let full =
+            Vec::from_iter(members.members().iter().map(|it| it.id).filter(|id| is_full(*id)));
+        return Some(Finding::new(
+            Kind::NoRoom,
+            Vec::new(),
+            problem,
+            judge.remedy_for_disks(&full),
+        ));
     }
     // A cluster of one or two voters never has a spare voter, and is healthy nevertheless.
     let mut voters = members.voters().iter().chain(members.outgoing());
@@ -79,6 +86,20 @@ fn of_availability(judge: &Judge<'_>, members: &Configuration) -> Option<Finding
         let remedy = "bring the failed voters back, or replace them";
         Finding::new(Kind::LastSpareVoter, Vec::new(), &problem, remedy)
     })
+}
+
+fn remedy_without_majority(judge: &Judge<'_>, members: &Configuration) -> &'static str {
+    let witnesses = judge.witnesses();
+    let has_state = |it: &&Member| !witnesses.contains(&it.id) && !has_failed(judge, it);
+    if witnesses.is_empty() {
+        "start the missing voters, or repair the network; if their data is lost, see docs/backups.md"
+    } else if members.members().iter().any(has_state) {
+        "start the missing voters, or repair the network; if their data is lost, recover from a full node, and \
+         not from the witness: see docs/backups.md"
+    } else {
+        "start a full node, or repair the network; the witness has no state, so if all full nodes have lost their \
+         data, only a backup helps: see docs/backups.md#restore"
+    }
 }
 
 /// A leader refuses a second witness, but a cluster can be founded with one.

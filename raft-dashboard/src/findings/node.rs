@@ -85,11 +85,8 @@ impl Node<'_, '_> {
         self.findings.push(Finding { severity: Severity::Outage, ..finding });
     }
 
-    /// Returns whether the node tries to follow a leader as a member. If not, adds the reason.
+    /// Returns whether the node tries to follow a leader as a member. If it is no member, adds the reason.
     fn takes_part(&mut self, status: &Status) -> bool {
-        if let Some(text) = &status.waits_for {
-            self.say(Kind::Waiting, &format!("waits for {text}"), "see docs/starting.md");
-        }
         let Some(freshest) = self.judge.freshest.filter(|_| !self.judge.is_mixed()) else {
             return false;
         };
@@ -147,7 +144,7 @@ impl Node<'_, '_> {
             let (kind, remedy) = match impairment {
                 Impairment::DiskFull => {
                     let problem = format!("the disk of node {id} is full");
-                    self.add(Kind::DiskFull, id, &problem, "free some space");
+                    self.add(Kind::DiskFull, id, &problem, self.judge.remedy_for_disks(&[id]));
                     continue;
                 }
                 Impairment::MachineHangs => (
@@ -172,52 +169,70 @@ impl Node<'_, '_> {
         }
     }
 
-    fn state(&mut self, status: &Status) {
-        let id = self.id;
-        if status.lost.is_some() {
-            let remedy = "keep the other voters running";
-            self.say(Kind::Repairing, &Trouble::Repairing.to_string(), remedy);
-        }
-        if let Some(Divergence { peer, index, .. }) = status.diverged {
-            let problem = format!(
-                "node {id} and node {peer} have different responses or states at index {index}"
-            );
-            self.add(Kind::Diverged, peer, &problem, IF_DIVERGED);
-            // Beside a witness, no majority of states can outvote the wrong one. So this finding must halt a rollout.
-            if let Some(finding) =
-                self.findings.last_mut().filter(|_| !status.witnesses().is_empty())
-            {
-                finding.severity = Severity::Unsafe;
+    /// Adds the finding for a trouble that needs no comparison with the other nodes.
+    fn trouble(&mut self, trouble: Trouble, status: &Status) {
+        let text = trouble.to_string();
+        match trouble {
+            Trouble::Waits if let Some(reason) = &status.waits_for => {
+                self.say(Kind::Waiting, &format!("waits for {reason}"), "see docs/starting.md");
             }
+            Trouble::Repairing => self.say(Kind::Repairing, &text, "keep the other voters running"),
+            Trouble::Diverged if let Some(divergence) = status.diverged => {
+                self.diverged(divergence, status);
+            }
+            Trouble::ReplayDiffers if let Some(index) = status.replay_differs_at => {
+                let text = format!("{text}, at or before index {index}");
+                self.say(Kind::ReplayDiffers, &text, IF_REPLAY_DIFFERS);
+            }
+            Trouble::RefusesSnapshots if let Some(refusal) = &status.snapshot_refusal => {
+                let remedy = "mend the type before the disk is full";
+                self.say(Kind::RefusesSnapshots, &format!("{text}: {refusal}"), remedy);
+            }
+            Trouble::MigrationFails if let Some(failure) = trial_failure(status) => {
+                let remedy = "roll out a corrected program, or mend the data and restart that node";
+                self.say(Kind::MigrationFails, &format!("{text}: {failure}"), remedy);
+            }
+            Trouble::Overloaded if let Some(overload) = &status.overload => {
+                self.describe(of_overload(overload));
+            }
+            Trouble::SnapshotTooLong => {
+                self.say(Kind::SnapshotTooLong, &text, "raise its option snapshot_bytes_max");
+            }
+            // The other methods judge these together with the reports of the other nodes.
+            Trouble::Stopped
+            | Trouble::Removed
+            | Trouble::NoLeader
+            | Trouble::Outvoted
+            | Trouble::CannotStore
+            | Trouble::DiskFull
+            | Trouble::MachineHangs
+            | Trouble::Restoring
+            | Trouble::RefusesClients
+            | Trouble::Lagging
+            | _ => {}
         }
-        if let Some(index) = status.replay_differs_at {
-            let text = format!(
-                "has given other responses in its replay than in their first run, at or before index {index}"
-            );
-            self.say(Kind::ReplayDiffers, &text, IF_REPLAY_DIFFERS);
+    }
+
+    fn diverged(&mut self, Divergence { peer, index, .. }: Divergence, status: &Status) {
+        let problem = format!(
+            "node {} and node {peer} have different responses or states at index {index}",
+            self.id
+        );
+        self.add(Kind::Diverged, peer, &problem, IF_DIVERGED);
+        // Beside a witness, no majority of states can outvote the wrong one. So this finding must halt a rollout.
+        if let Some(finding) = self.findings.last_mut().filter(|_| !status.witnesses().is_empty()) {
+            finding.severity = Severity::Unsafe;
         }
-        if let Some(refusal) = &status.snapshot_refusal {
-            let text = format!("{}: {refusal}", Trouble::RefusesSnapshots);
-            self.say(Kind::RefusesSnapshots, &text, "mend the type before the disk is full");
+    }
+
+    fn state(&mut self, status: &Status) {
+        for trouble in status.troubles() {
+            self.trouble(trouble, status);
         }
-        if let Some(failure) = trial_failure(status) {
-            let remedy = "roll out a corrected program, or mend the data and restart that node";
-            self.say(
-                Kind::MigrationFails,
-                &format!("{}: {failure}", Trouble::MigrationFails),
-                remedy,
-            );
-        } else if let Some(trial) = &status.migration_trial {
+        if let Some(trial) = status.migration_trial.as_ref().filter(|it| it.failure.is_none()) {
             let text =
                 format!("tries the migration to version {}, so requests wait", trial.version);
             self.say(Kind::TriesMigration, &text, "wait, or start that node with its old program");
-        }
-        if let Some(overload) = &status.overload {
-            self.describe(of_overload(overload));
-        }
-        if status.refused.snapshots_too_long > 0 {
-            let remedy = "raise its option snapshot_bytes_max";
-            self.say(Kind::SnapshotTooLong, "has refused a snapshot as too long", remedy);
         }
         for description in of_tls(status.tls.as_ref(), self.judge.evidence.date) {
             self.describe(description);

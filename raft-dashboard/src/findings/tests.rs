@@ -154,9 +154,56 @@ fn only_the_outvoted_node_itself_is_unready() {
     let codes = [2, 3].map(|id| {
         let status = status(&mut answers, id);
         status.outvoted.push(NodeId(3));
-        Trouble::all(status).find_map(Trouble::unready_code)
+        status.troubles().find_map(Trouble::unready_code)
     });
     assert_eq!(codes, [None, Some("outvoted")]);
+}
+
+#[test]
+fn links_of_running_members_with_a_voter_are_tested() {
+    let members = Configuration::new((1..=3).map(NodeId), [4, 5].map(NodeId));
+    let mut answers = failing(healthy(&members), &[3], "refused");
+    let tested = |answers: &Answers| {
+        Vec::from_iter(links::testable(answers).iter().map(|it| it.map(|id| id.0)))
+    };
+    assert_eq!(tested(&answers), [[1, 2], [1, 4], [1, 5], [2, 4], [2, 5]]);
+    status(&mut answers, 4).configuration = Configuration::default();
+    status(&mut answers, 5).waits_for = Some("room".to_owned());
+    assert_eq!(tested(&answers), [[1, 2]]);
+}
+
+#[test]
+fn cut_link_is_unsafe_only_between_voters() {
+    let members =
+        Configuration::joint([1, 2, 3, 4, 5].map(NodeId), [1, 6].map(NodeId), [NodeId(7)]);
+    let answers = healthy(&members);
+    let severities = [3, 6, 7].map(|other| {
+        let cut = [[NodeId(2), NodeId(other)]];
+        let evidence = Evidence { cut: &cut, ..Evidence::new(&answers, SystemTime::UNIX_EPOCH) };
+        evidence.findings().iter().find(|it| it.kind == Kind::CutLink).unwrap().severity
+    });
+    assert_eq!(severities, [Severity::Unsafe, Severity::Unsafe, Severity::Warning]);
+}
+
+#[test]
+fn remedies_know_that_a_witness_has_no_state() {
+    let disks = [1, 2, u64::from_be_bytes(*b"witness!")].map(Incarnation);
+    let voters = (1..).zip(disks).map(|(id, disk)| Member::of_incarnation(NodeId(id), disk, ""));
+    let mut answers = healthy(&Configuration::of_members(voters, [], []));
+    status(&mut answers, 3).disk_full = true;
+    for (down, kind, remedy) in [
+        (&[1, 2][..], Kind::NoMajority, "only a backup helps"),
+        (&[1, 3], Kind::NoMajority, "recover from a full node"),
+        (&[2], Kind::NoRoom, "start each full node"),
+        (&[2], Kind::DiskFull, "start each full node"),
+    ] {
+        let answers = failing(answers.clone(), down, "refused");
+        let findings = Evidence::new(&answers, SystemTime::UNIX_EPOCH).findings();
+        assert!(
+            findings.iter().any(|it| it.kind == kind && it.remedy.contains(remedy)),
+            "{findings:?}"
+        );
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::error::{
 use crate::membership::MembershipChange;
 use crate::replica::machine::Value;
 use crate::replica::responder::{
-    ChangeCaller, Proposer, QueryCaller, SnapshotCaller, TransferCaller,
+    ChangeCaller, Proposer, QueryCaller, Responder, SnapshotCaller, TransferCaller,
 };
 use crate::subscription::Position;
 
@@ -31,6 +31,16 @@ pub(crate) enum Patience {
     Forwarded,
     /// The caller waits until this node answers.
     Local,
+}
+
+/// The most link tests that a node runs at once.
+pub(crate) const LINK_TESTS_MAX: usize = 256;
+
+/// The request of [`crate::Client::test_link`].
+pub(crate) struct LinkTest {
+    pub(crate) peer: NodeId,
+    pub(crate) wait: Duration,
+    pub(crate) caller: Responder<bool, QueryError>,
 }
 
 /// A request, with the responder that returns the result to its caller.
@@ -74,6 +84,7 @@ pub(crate) enum Request {
         respond: TransferCaller,
     },
     Snapshot(SnapshotCaller),
+    TestLink(LinkTest),
     /// Confirms the leadership that has this fencing number.
     Confirm {
         fencing_number: u64,
@@ -89,7 +100,10 @@ impl Request {
             Request::LookUp { refused, .. } => refused.0.encoded().len(),
             Request::Change { change, .. } => change.len_bytes(),
             Request::Rejoin { member, .. } => member.address.len(),
-            Request::Transfer { .. } | Request::Snapshot(_) | Request::Confirm { .. } => 0,
+            Request::Transfer { .. }
+            | Request::Snapshot(_)
+            | Request::TestLink(_)
+            | Request::Confirm { .. } => 0,
         }
     }
 
@@ -124,6 +138,10 @@ impl Request {
                 Refusal::Busy => SnapshotError::Busy,
                 Refusal::NotLeader(_) => SnapshotError::NothingApplied,
                 Refusal::Stopped => SnapshotError::Stopped,
+            })),
+            Request::TestLink(test) => test.caller.answer(Err(match why {
+                Refusal::Busy => QueryError::Busy,
+                Refusal::NotLeader(_) | Refusal::Stopped => QueryError::Stopped,
             })),
             Request::Confirm { respond, .. } => {
                 let _ = respond.send(Err(match why {

@@ -60,7 +60,7 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
 }
 
 fn leader_if_taking_part(status: &Status) -> Result<NodeId, HttpError> {
-    let unready = Trouble::all(status).find_map(|it| Some((it, it.unready_code()?)));
+    let unready = status.troubles().find_map(|it| Some((it, it.unready_code()?)));
     let (code, text) = match (unready, &status.waits_for, status.leader) {
         (None, _, Some(leader)) => return Ok(leader),
         (Some((Trouble::Waits, code)), Some(text), _) => (code, format!("waits for {text}")),

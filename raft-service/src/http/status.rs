@@ -7,6 +7,7 @@ use axum::http::header::ACCEPT;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use raft_dashboard::Page;
+use raft_dashboard::labels::is_witness;
 use serde_json::{Value, json};
 
 use super::error::HttpError;
@@ -65,7 +66,7 @@ pub(super) async fn members(
             Some(incarnation) => configuration.is_voter_as(member.id, incarnation),
             None => configuration.is_voter(member.id),
         };
-        json!({ "id": member.id.0, "address": &*member.address, "voter": is_voter })
+        json!({ "id": member.id.0, "address": &*member.address, "voter": is_voter, "witness": is_witness(member) })
     });
     let object = json!({
         "members": Value::from_iter(members),

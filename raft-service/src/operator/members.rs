@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures::future;
 use raft_dashboard::findings::Severity;
+use raft_dashboard::labels::is_witness;
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::{Addresses, ClientError, MembershipChange, MembershipError, TransferError};
 use serde_json::{Value, json};
@@ -106,7 +107,9 @@ pub(super) struct SnapshotArgs {
 
 pub(super) async fn members(args: MembersArgs) -> Result<(), Failure> {
     let MembersArgs { nodes, json } = args;
-    printout(&Survey::of(&nodes).await?, json)?.print()
+    let mut survey = Survey::of(&nodes).await?;
+    survey.test_links().await;
+    printout(&survey, json)?.print()
 }
 
 pub(super) fn printout(survey: &Survey, json: bool) -> Result<Printout, Failure> {
@@ -243,7 +246,16 @@ pub(super) async fn conclude_change(
     json: bool,
 ) -> Result<(), Failure> {
     // A leader answers a needless change without asking the other voters, and may have been replaced.
-    let statuses = recheck::look(client).await;
+    let mut statuses = recheck::look(client).await;
+    if let MembershipChange::AddVoter(new) | MembershipChange::AddLearner(new) = change {
+        // A new node learns of its place a moment after the leader, which is no reason for a warning.
+        let ends_at = Instant::now() + Duration::from_secs(2);
+        while !matches!(statuses.get(&new.id), Some(Ok(it)) if it.waits_for.is_none())
+            && pause(ends_at).await
+        {
+            statuses = recheck::look(client).await;
+        }
+    }
     let latest = recheck::confirmed_leader(&statuses).map(|leader| &leader.configuration);
     if let Some(other) =
         latest.into_iter().chain([configuration]).find(|it| !has_effect(change, it))
@@ -297,6 +309,7 @@ pub(super) fn print_members(
             json!({
                 "id": member.id.0,
                 "address": member.address,
+                "witness": is_witness(member),
                 "incarnation": member.incarnation.map(|incarnation| incarnation.to_string()),
             })
         }))

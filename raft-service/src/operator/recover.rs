@@ -28,9 +28,10 @@ use crate::stdio::{finish, tell};
 Use this command only if a majority of the voters is lost for ever, so that the cluster can no longer commit anything. If \
 their disks still exist, start these nodes instead, on other machines if necessary.
 
-Stop all surviving nodes. Choose the one whose last entry has the highest term, and among equal terms the highest index. A \
+Stop all surviving nodes. Choose the full node whose last entry has the highest term, and among equal terms the highest index. A \
 longer log whose last entry has an older term may lack committed entries. Without --yes, this command shows the last entry \
-of a directory and asks for confirmation. While a node runs, `{program} status` shows its last entry.
+of a directory and asks for confirmation. While a node runs, `{program} status` shows its last entry. A witness has no \
+state, so if it is the only survivor, use `{program} restore` with a backup instead.
 
 Entries that the chosen node does not have are lost. It becomes the only voter of a new cluster. The other nodes do not \
 belong to this cluster, even if they come back. Fencing numbers, session numbers and the indexes that the state machine sees skip ahead, so that no \
@@ -236,7 +237,7 @@ async fn open(data: &Path, accept_loss: bool) -> Result<Recovery, Failure> {
     }
     match Recovery::open(data, fs, runtime).await {
         Err(damage) if is_removable_damage(&damage) => Err(Failure::environment(format!(
-            "{}. Recover another node, or use --accept-loss to keep only the data before the damage",
+            "{}. Recover another full node, or use --accept-loss to keep only the data before the damage",
             Failure::caused(damage)
         ))),
         opened => opened.map_err(Failure::caused),
@@ -267,7 +268,7 @@ pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
     let commit = recovery.commit();
     tell(&format!(
         "{} is the directory of node {node} of cluster {}: in force are {}.\n\
-         Its last entry is of term {term} and has index {index}. Choose the surviving node whose last entry has the \
+         Its last entry is of term {term} and has index {index}. Choose the surviving full node whose last entry has the \
          highest term, and among equal terms the highest index.\n\
          The entries up to {commit} are known to be committed. Acknowledged entries after {commit} \
          may be lost, or replaced by what this log holds up to entry {index}.\n\

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raft_dashboard::findings::{Finding, Kind, Severity};
+use raft_dashboard::labels::is_witness;
 use raft_rsm::raft_core::{LogIndex, NodeId};
 use raft_rsm::{ClientError, ClusterId, Role, Status, Symptom, TableStatus};
 use serde_json::{Value, json};
@@ -41,7 +42,7 @@ Each problem of the cluster is a warning on stderr, or with --json an item of `f
 means only that a node has given its status. The exit code is 2 if none has.
 
 With --check, exit code 0 means that it is safe to stop one node: there is one leader, no joint configuration is in \
-force, and each voter is in contact with the leader, can serve, is not outvoted, and has applied all that was committed when the check began. \
+force, and each voter exchanges packets with each other one, can serve, is not outvoted, and has applied all that was committed when the check began. \
 Otherwise the exit code is 1. A voter is outvoted if its responses differ from those of a majority, so the check also waits \
 up to 5 s until the voters have compared them. One or two voters pass under the same conditions, although such a cluster takes no commands \
 while a voter is stopped.")]
@@ -60,6 +61,8 @@ struct Row<'a> {
     id: NodeId,
     address: &'a str,
     cluster: Option<ClusterId>,
+    /// Whether the configuration names the node as a witness.
+    is_witness: bool,
     status: &'a Result<Status, ClientError>,
 }
 
@@ -72,18 +75,27 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     if survey.statuses.values().all(Result::is_err) {
         return fail_without_status(&nodes, &survey, json);
     }
+    survey.test_links().await;
+    if check {
+        survey.dial_untested_links().await;
+    }
     printout(&survey, json).print()?;
     if !check {
         return Ok(());
     }
-    let verdict = verdict(&survey)?;
-    let verdict = match without_comparison(&survey) {
-        Some(id) => format!(
-            "{verdict}; but this check cannot see whether responses differ, because node {id} does not compare \
-             them; see docs/upgrade-checks.md"
-        ),
-        None => verdict.to_owned(),
-    };
+    let mut verdict = verdict(&survey)?.to_owned();
+    if let Some(id) = without_comparison(&survey) {
+        verdict += &format!(
+            "; but this check cannot see whether responses differ, because node {id} does not compare them; see \
+             docs/upgrade-checks.md"
+        );
+    }
+    if let Some([one, other]) = survey.links.untested.first() {
+        verdict += &format!(
+            "; but this check cannot see whether nodes {one} and {other} reach each other, because both run an \
+             earlier release"
+        );
+    }
     if json {
         crate::stdio::tell(&format!("note: {verdict}"));
         return Ok(());
@@ -153,6 +165,12 @@ pub(super) fn verdict(survey: &Survey) -> Result<&'static str, Failure> {
     let refusal = |why: &str| Failure::refused(format!("it is not safe to stop a node: {why}"));
     if !problems.is_empty() {
         return Err(refusal(&problems.join("; ")));
+    }
+    if let Some(([one, other], error)) = survey.links.failed.first() {
+        let reason = reason(error);
+        let why =
+            format!("the link between node {one} and node {other} could not be tested: {reason}");
+        return Err(refusal(&why));
     }
     if awaits_comparison(survey) {
         return Err(refusal(
@@ -226,19 +244,21 @@ fn rows<'a>(survey: &'a Survey) -> Vec<Row<'a>> {
         // the status came from the member's address in the configuration.
         let listed = survey.listed(*id).filter(|_| status.is_err() || !survey.is_displaced(*id));
         let address = listed.or_else(member).unwrap_or("-");
-        Row { id: *id, address, cluster: survey.cluster_of(*id), status }
+        let is_witness = members.and_then(|it| it.member(*id)).is_some_and(is_witness);
+        Row { id: *id, address, cluster: survey.cluster_of(*id), is_witness, status }
     };
     survey.statuses.iter().map(row).collect()
 }
 
 fn row_json(row: &Row<'_>, findings: &[Finding]) -> Value {
-    let Row { id, address, cluster, status } = row;
+    let Row { id, address, cluster, is_witness, status } = row;
     let mut object = match status {
         Ok(status) => status_json(address, status),
         Err(error) => json!({
             "id": id.0,
             "address": address,
             "reachable": false,
+            "witness": is_witness,
             "busy": error.is_busy(),
             "tls_refusal": is_refused(status),
             "error": reason(error),
@@ -264,6 +284,9 @@ fn row_cells(row: &Row<'_>) -> [String; 16] {
             let reachable = Reachable::after(error).cell().to_owned();
             // These are the columns `node`, `address`, `reachable` and `cluster`.
             [cells[0], cells[1], cells[2], cells[13]] = [id, address, reachable, cluster];
+            if row.is_witness {
+                "witness".clone_into(&mut cells[3]);
+            }
             return cells;
         }
     };
@@ -302,7 +325,8 @@ fn row_cells(row: &Row<'_>) -> [String; 16] {
 #[test]
 fn busy_node_is_not_shown_as_down() {
     let status = Err(ClientError::Unavailable { reason: "node 2 is busy: why".to_owned() });
-    let row = Row { id: NodeId(2), address: "a:1", cluster: None, status: &status };
+    let row =
+        Row { id: NodeId(2), address: "a:1", cluster: None, is_witness: false, status: &status };
     assert_eq!(row_cells(&row)[2], "busy");
     assert_eq!(row_json(&row, &[])["busy"], true);
 }

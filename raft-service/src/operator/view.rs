@@ -2,6 +2,7 @@
 //! each member.
 
 pub(super) mod catch_up;
+mod links;
 pub(super) mod recheck;
 mod survey;
 
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 use futures::future;
 use raft_dashboard::findings::{Answers, Finding, Severity};
 pub(super) use raft_dashboard::findings::{freshest, reason};
+use raft_dashboard::labels::is_witness;
 use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId, Role};
 use raft_rsm::transport::IdentifyError;
 use raft_rsm::{ClientError, Cluster, Status, Symptom};
@@ -157,9 +159,7 @@ impl View {
         let durable = status.map(|s| s.durable.0);
         let lag = durable.zip(leader_last).map(|(durable, end)| end.saturating_sub(durable));
         let role = role(&self.configuration, member);
-        let is_witness =
-            freshest(&self.statuses).is_some_and(|it| it.witnesses().contains(&member.id));
-        MemberRow { member, role, is_witness, reachable, last, durable, lag }
+        MemberRow { member, role, is_witness: is_witness(member), reachable, last, durable, lag }
     }
 
     /// Returns a JSON object with the leader, whether a joint configuration is in force, and the
@@ -209,10 +209,11 @@ pub(crate) fn log_end_cell(id: EntryId) -> String {
     format!("term {}, index {}", id.term, id.index)
 }
 
-/// Formats a configuration as one line, such as `voters 1, 2, 3; learner 4`.
+/// Formats a configuration as one line, such as `voters 1, 2, 3 (witness); learner 4`.
 pub(super) fn in_words(configuration: &Configuration) -> String {
     let list = |name: &str, members: &[Member]| {
-        let ids: Vec<_> = members.iter().map(|member| member.id.to_string()).collect();
+        let mark = |member| if is_witness(member) { " (witness)" } else { "" };
+        let ids: Vec<_> = members.iter().map(|it| format!("{}{}", it.id, mark(it))).collect();
         let plural = if ids.len() == 1 { "" } else { "s" };
         (!ids.is_empty()).then(|| format!("{name}{plural} {}", ids.join(", ")))
     };
@@ -308,6 +309,9 @@ mod tests {
         assert_eq!(in_words(&plain), "voters 1, 2, 3; learner 4");
         let joint = Configuration::joint(ids(&[2]), ids(&[1, 2]), []);
         assert_eq!(in_words(&joint), "voter 2; outgoing voters 1, 2");
+        let disk = raft_rsm::Incarnation(u64::from_be_bytes(*b"witness!"));
+        let witness = Member::of_incarnation(NodeId(5), disk, "");
+        assert_eq!(in_words(&plain.with_voter(witness)), "voters 1, 2, 3, 5 (witness); learner 4");
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Tests with real nodes that the operator's commands check their results, and warn of other trouble.
 
 use std::fs;
+use std::time::Duration;
 
 use raft_rsm::raft_core::Member;
 use raft_rsm::{Client, Cluster, Incarnation, NodeId, block_on};
 use test_cluster::connect_options;
-use test_support::{ProcessCluster, eventually, free_address, wait_until};
+use test_support::{ProcessCluster, TIME_LIMIT, eventually, free_address, wait_until};
 
 use crate::processes::{Programs, Run};
 
@@ -91,6 +92,19 @@ fn node_reaches_only_the_named_member_of_its_cluster() {
     for address in [site.address(1), &*free_address(), ""] {
         assert!(!reaches(Member::new(NodeId(2), address)), "{address}");
     }
+}
+
+#[test]
+fn witness_tests_its_links() {
+    let mut site = ProcessCluster::with_directories(3);
+    site.launch(3, "--auto --witness");
+    site.launch_ready(&[1, 2], "--auto");
+    wait_until_safe(&site);
+    let client: Client<()> = connect_options(site.members.parse::<Cluster>().unwrap()).connect();
+    let works = |wait| block_on(client.test_link(NodeId(3), NodeId(2), wait));
+    assert_eq!(works(TIME_LIMIT), Ok(true));
+    site.kill(2);
+    wait_until("a failed test", || works(Duration::from_millis(100)) == Ok(false));
 }
 
 #[test]

@@ -1,9 +1,13 @@
 //! The recipes of the guide.
 
-use raft_rsm::{Begin, Context, SelfDescribing, StateMachine, block_on};
+use raft_rsm::testing::{Counter, TestCluster};
+use raft_rsm::{
+    Begin, Context, MembershipChange, NodeId, Raft, SelfDescribing, StateMachine, block_on,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use test_cluster::{Kind, Site, snapshots_of};
+use test_support::{TIME_LIMIT, wait_until};
 use tokio::runtime::Handle;
 
 /// Stores a message of prost as its bytes.
@@ -100,4 +104,32 @@ fn untagged_enum_is_a_command_with_async_apply() {
     for command in [Untagged::Number(7), Untagged::Text("7".to_owned())].map(SelfDescribing::new) {
         assert_eq!(round_trip(command.clone()), command);
     }
+}
+
+async fn readiness(raft: &Raft<Counter>) -> Result<(), String> {
+    if let Some(trouble) = raft.status().troubles().find(|it| it.prevents_service()) {
+        return Err(format!("the node {trouble}"));
+    }
+    // An answer shows that the node has caught up with a leader.
+    raft.query(()).await.map(drop).map_err(|error| error.to_string())
+}
+
+#[test]
+fn probe_fails_at_a_cut_off_removed_or_stopped_node() {
+    let mut cluster = TestCluster::start(3, Counter::default);
+    let node = cluster.node(NodeId(3));
+    let fails_with = |text: &str| {
+        wait_until(text, || block_on(readiness(&node)).is_err_and(|it| it.contains(text)));
+    };
+    cluster.cut_off(NodeId(3));
+    fails_with("knows no leader");
+    cluster.heal();
+    wait_until("a healthy node", || {
+        block_on(readiness(&node)).is_ok() && node.status().troubles().next().is_none()
+    });
+    let removal = MembershipChange::Remove(NodeId(3));
+    block_on(cluster.client().change_membership(&removal, TIME_LIMIT)).unwrap();
+    wait_until("a failed probe", || block_on(readiness(&node)).is_err());
+    cluster.stop(NodeId(3));
+    fails_with("is stopping");
 }

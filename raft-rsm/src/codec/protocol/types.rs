@@ -51,6 +51,7 @@ impl Kind {
             | Kind::IsEmpty
             | Kind::Forward
             | Kind::Backup
+            | Kind::TestLink
             | Kind::Reach => None,
         }
     }

@@ -76,8 +76,8 @@ impl Health {
         let mut own_trouble = None;
         let mut mild_trouble = None;
         let mut is_unfit = is_behind(status, need);
-        for trouble in Trouble::all(status) {
-            let is_unready = trouble.unready_code().is_some();
+        for trouble in status.troubles() {
+            let is_unready = trouble.prevents_service();
             health.is_suspect |= is_unready;
             // `NoLeader` and `MachineHangs` do not make the host unready, because in both cases the replica
             // still votes and stores entries. A missing leader is no fault of this host. A command that hangs
@@ -86,8 +86,14 @@ impl Health {
             is_unfit |= is_unready && !matches!(trouble, Trouble::NoLeader | Trouble::MachineHangs);
             match trouble {
                 Trouble::Stopped | Trouble::Waits => health.problem = Some(Concern::Waiting),
-                // `of_group` produces the warnings for these two cases.
-                Trouble::Removed | Trouble::NoLeader => {}
+                // These get their warnings below.
+                Trouble::Removed | Trouble::NoLeader | Trouble::Restoring | Trouble::Overloaded => {
+                }
+                // A host reports its certificate once, and the leader reports a follower that does not catch up.
+                Trouble::ReplayDiffers
+                | Trouble::RefusesClients
+                | Trouble::Lagging
+                | Trouble::SnapshotTooLong => {}
                 // This warning does not fail `hosts --check`, so it must hide no other one.
                 Trouble::MigrationFails => mild_trouble = Some(trouble),
                 Trouble::Repairing
@@ -160,6 +166,10 @@ impl Warning {
             Warning::Trouble(Trouble::RefusesSnapshots) => Concern::RefusesSnapshots,
             Warning::Trouble(Trouble::MigrationFails) => Concern::MigrationFails,
             Warning::Trouble(Trouble::Removed) | Warning::NoVoter => Concern::NoVoter,
+            Warning::Trouble(Trouble::Restoring | Trouble::Lagging) => Concern::Behind,
+            Warning::Trouble(
+                Trouble::ReplayDiffers | Trouble::RefusesClients | Trouble::SnapshotTooLong,
+            ) => Concern::Other,
             Warning::LeftOver => Concern::LeftOver,
             Warning::Damaged => Concern::Damaged,
             Warning::SameId(_) | Warning::Tombstone(_) => Concern::SameId,
@@ -168,7 +178,7 @@ impl Warning {
             }
             Warning::FollowerStalls(_) => Concern::Stalled,
             Warning::OtherLeader(_) => Concern::OtherLeader,
-            Warning::Overloaded => Concern::Overloaded,
+            Warning::Trouble(Trouble::Overloaded) | Warning::Overloaded => Concern::Overloaded,
         }
     }
 

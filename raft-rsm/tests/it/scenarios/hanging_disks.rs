@@ -7,7 +7,7 @@ use super::harness::{Harness, MS, SECOND, unchanged};
 use super::ledger::{Ledger, raft_with};
 
 fn unready_code(harness: &Harness<Ledger>, id: NodeId) -> Option<&'static str> {
-    Trouble::all(&harness.cluster.status(id).unwrap()).find_map(Trouble::unready_code)
+    harness.cluster.status(id).unwrap().troubles().find_map(Trouble::unready_code)
 }
 
 fn blames_disk(harness: &Harness<Ledger>, id: NodeId) -> bool {

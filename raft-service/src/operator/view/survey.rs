@@ -12,6 +12,7 @@ use raft_dashboard::findings::Evidence;
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Addresses, ClientError, ClusterId, ConnectOptions, Identity, Status};
 
+use super::links::Links;
 use super::{Statuses, ask_all, freshest, has_no_data, is_tls_refusal};
 use crate::client::{Target, for_each_node};
 use crate::failure::Failure;
@@ -32,6 +33,9 @@ pub(crate) struct SurveyArgs {
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A test of a link lasts at least this long, because a short `--timeout` must not make a slow link look cut.
+const LINK_WAIT_MIN: Duration = Duration::from_secs(2);
+
 /// By default, the nodes get at least this multiple of the time that the slowest node took to say its id,
 /// because a status needs further round trips.
 const SLOWEST_ANSWER_FACTOR: u32 = 4;
@@ -50,6 +54,11 @@ pub(crate) struct Survey {
     pub(crate) unknown: Vec<ClientError>,
     /// A status from an earlier survey, if there was one.
     pub(crate) earlier: Option<Status>,
+    /// Empty until [`Survey::test_links`].
+    pub(crate) links: Links,
+    client: Client,
+    /// How long each node had for its answer.
+    timeout: Duration,
     list: Addresses,
     options: ConnectOptions,
 }
@@ -126,7 +135,29 @@ impl Survey {
         let members = members.unwrap_or_default();
         silent.retain(|(address, _)| members.iter().all(|member| member.address != *address));
         let unknown = silent.into_iter().map(|(_, error)| error).collect();
-        Ok(Survey { cluster, statuses, found, unknown, earlier: None, list, options })
+        let links = Links::default();
+        let client = client.clone();
+        Ok(Survey {
+            cluster,
+            statuses,
+            found,
+            unknown,
+            earlier: None,
+            links,
+            client,
+            timeout,
+            list,
+            options,
+        })
+    }
+
+    pub(crate) async fn test_links(&mut self) {
+        let wait = self.timeout.max(LINK_WAIT_MIN);
+        self.links = Links::test(&self.client, &self.statuses, wait).await;
+    }
+
+    pub(crate) async fn dial_untested_links(&mut self) {
+        self.links.dial_untested(&self.client, &self.statuses).await;
     }
 
     /// If no cluster was chosen, fetches the status of each listed node from whichever cluster it
@@ -181,6 +212,7 @@ impl Survey {
         evidence.cluster = self.cluster;
         evidence.found = &self.found;
         evidence.unknown = &self.unknown;
+        evidence.cut = &self.links.cut;
         evidence
     }
 }

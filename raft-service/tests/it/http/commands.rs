@@ -125,7 +125,10 @@ fn nodes_report_leader_members_and_version() {
         let leader = service.cluster.wait_for_leader();
         let [own, other] = [leader, NodeId(3 - leader.0)].map(|id| service.at(id).get("/leaderz"));
         let members = service.at(leader).get("/v1/members").json(200);
-        assert_eq!(members["members"][1], json!({ "id": 2, "address": "", "voter": true }));
+        assert_eq!(
+            members["members"][1],
+            json!({ "id": 2, "address": "", "voter": true, "witness": false })
+        );
         (own.status, other.status) == (200, 503) && members["leader"] == leader.0
     });
     let version = service.first().get("/v1/version").json(200);

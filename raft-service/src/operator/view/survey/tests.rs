@@ -49,6 +49,9 @@ fn healthy(template: &Status, count: u64) -> Survey {
         found: (1..=count).map(found).collect(),
         unknown: Vec::new(),
         earlier: None,
+        links: Links::default(),
+        client: ConnectOptions::new(&list).connect(),
+        timeout: TIMEOUT,
         options: ConnectOptions::new(&list),
         list,
     }
@@ -144,6 +147,7 @@ fn cause(kind: Kind, survey: &mut Survey) {
                 Configuration::of_members([1, 2, 3].map(member), [], [new_disk]);
         }
         Kind::Waiting => survey.at(2).waits_for = Some("room\non the disk".to_owned()),
+        Kind::CutLink => survey.links.cut.push([two, NodeId(3)]),
         Kind::Silent => survey.at(1).silent.push(two),
         Kind::KnowsNoLeader => survey.at(2).leader = None,
         Kind::Repairing => survey.at(2).lost = Some(Default::default()),
@@ -264,6 +268,42 @@ fn check_waits_for_the_comparison_only_if_all_voters_make_it() {
         survey.at(3).responses_compared = third;
         assert_eq!(status::verdict(&survey).is_ok(), passes, "{third:?}");
     }
+}
+
+#[test]
+fn check_fails_if_followers_are_cut_in_one_direction() {
+    let cluster = TestCluster::start(3, Counter::default);
+    let mut survey = healthy(&template(), 3);
+    survey.client = cluster.client().erased();
+    cluster.network().cut(NodeId(3), NodeId(2));
+    test_support::wait_until("only that link is cut", || {
+        raft_rsm::block_on(survey.test_links());
+        survey.links.cut == [[NodeId(2), NodeId(3)]]
+    });
+    let refusal = status::verdict(&survey).unwrap_err().to_string();
+    assert!(refusal.contains("the link between node 2 and node 3 is cut"), "{refusal}");
+}
+
+#[test]
+fn check_fails_if_a_test_of_a_link_gives_no_result() {
+    let mut cluster = TestCluster::start(3, Counter::default);
+    let mut survey = healthy(&template(), 3);
+    survey.client = cluster.client().erased();
+    cluster.ids().into_iter().for_each(|id| cluster.stop(id));
+    raft_rsm::block_on(survey.test_links());
+    assert!(survey.links.cut.is_empty());
+    assert!(status::verdict(&survey).unwrap_err().to_string().contains("could not be tested"));
+}
+
+#[test]
+fn status_names_a_witness_that_is_down() {
+    let mut survey = healthy(&template(), 3);
+    let voters = [member(1), member(2), witness(survey.at(3))];
+    survey.at(1).configuration = Configuration::of_members(voters, [], []);
+    survey.fail(3, "refused");
+    assert!(status::printout(&survey, false).result.lines().last().unwrap().contains("witness"));
+    let rows: Value = status::printout(&survey, true).result.parse().unwrap();
+    assert_eq!([&rows[1]["witness"], &rows[2]["witness"]], [false, true]);
 }
 
 #[test]
