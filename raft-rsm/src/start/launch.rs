@@ -25,6 +25,7 @@ use crate::storage::own::{OWNER, OwnStorage};
 use crate::storage::{
     Env, FileStorage, FileStorageOptions, IDENTITY, ReplicaFiles, StorageError, StorageFactory,
 };
+use crate::sync::lock;
 use crate::transport::TransportFactory;
 use crate::{Begin, Identity, Options, Raft, ServeError, StartError, Storage, with_causes};
 
@@ -190,8 +191,9 @@ impl Start {
         automatic: &Automatic,
         raft: &Raft<()>,
     ) -> Result<Opened, ServeError> {
-        let waits_for = |text: String| raft.set_waits_for(Some(Wait::for_cluster(text)));
         let runtime = &*self.connections.runtime;
+        let grace = std::sync::Mutex::default();
+        let waits_for = |text: String| raft.set_usual_wait(text, &mut lock(&grace), runtime.now());
         let mut begin = self.begin;
         let is_locked =
             |error: &_| matches!(error, ServeError::Storage(StorageError::InUse { .. }));

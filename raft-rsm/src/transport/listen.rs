@@ -156,7 +156,7 @@ pub fn follow_name<L>(
         }
         match bind(address).and_then(|(_, socket)| wrap(socket)) {
             Ok(socket) => {
-                tracing::warn!(name, %address, "the own name has a new address; listening there");
+                tracing::info!(name, %address, "the own name has a new address; listening there");
                 sockets.push((address, socket));
             }
             Err(error) => failures.push((address, error)),

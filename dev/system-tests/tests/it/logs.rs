@@ -2,13 +2,16 @@
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use raft_rsm::raft_core::{Incarnation, Member, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::{Counter, TestCluster};
-use raft_rsm::{MembershipChange, Options};
-use test_cluster::{Command, MemoryCluster};
+use raft_rsm::{MembershipChange, Options, block_on};
+use test_cluster::{Ahead, Command, Kind, MemoryCluster, Site};
+use test_support::{TIME_LIMIT, free_address, wait_until};
 
+use crate::hosts::Sum;
 use crate::own_process::in_own_process;
 
 /// The log of this process, which includes the clusters of all tests that run at the same time.
@@ -127,5 +130,87 @@ fn healthy_test_cluster_logs_no_error() {
         drop(cluster);
         assert!(!has_line(&["ERROR"]), "{LOG:#?}");
         assert_eq!(count_lines(&["node{id=", "stopped by the test"]), 2);
+    });
+}
+
+/// Leaves out the warnings that a slow machine deserves.
+fn warnings() -> Vec<Arc<str>> {
+    let mut lines = LOG.lock().unwrap().clone();
+    lines.retain(|line| line.contains("WARN") || line.contains("ERROR"));
+    lines.retain(|line| !line.contains("longer than") && !line.contains("fallen silent"));
+    lines
+}
+
+/// The nodes' clock leaves out the time in which the machine stands still.
+#[test]
+fn nodes_warn_of_planned_steps_only_if_they_last() {
+    in_own_process("nodes_warn_of_planned_steps_only_if_they_last", || {
+        record_logs();
+        let clock = Arc::new(Ahead::new(Arc::new(ThreadRuntime::new())));
+        let runtime = Arc::clone(&clock);
+        let mut site = Site::stopped(Kind::Files, 3, |_| test_cluster::Counter::default());
+        site.set_serve_options(move |_, options| options.runtime(Arc::clone(&runtime) as _));
+        site.set_options(|options| {
+            options.core.election_timeout = Duration::from_millis(500);
+            options.core.limits.kept_entries_max = 0;
+            options.witness = options.core.id == NodeId(5);
+        });
+        site.start(1);
+        wait_until("the wait for the others", || has_line(&["waits for a node with data"]));
+        site.start(2);
+        site.start(3);
+        site.wait_for_voters(&[1, 2, 3]);
+        for id in [1, 2, 3] {
+            site.restart(id);
+            site.propose_at(id, &Command::Inc);
+        }
+        // A caller that leaves before its handshake.
+        drop(std::net::TcpStream::connect(site.address(1)).unwrap());
+        block_on(site.leader().snapshot()).unwrap();
+
+        let client = site.client.clone();
+        let change = |change| block_on(client.change_membership(&change, TIME_LIMIT)).unwrap();
+        let addresses = [4, 5, 6].map(|id| (id, free_address()));
+        let listed = site.list().addresses().map(|(id, address)| (id, address.to_owned()));
+        let listed =
+            listed.chain(addresses.iter().map(|(id, address)| (NodeId(*id), address.clone())));
+        let list = raft_rsm::Cluster::new(listed).unwrap();
+        site.set_list(list);
+        addresses.iter().for_each(|(id, _)| site.start(*id));
+        for id in [4, 5] {
+            change(MembershipChange::AddVoter(Member::new(NodeId(id), site.address(id))));
+        }
+        change(MembershipChange::Remove(NodeId(1)));
+        wait_until("the removal", || has_line(&["has removed this node"]));
+        site.propose_at(4, &Command::Inc);
+        let leader = site.leader_id();
+        site.stop_together(&Vec::from_iter((2..=5).filter(|id| *id != leader)));
+        wait_until("the end of the leadership", || has_line(&["stepping down"]));
+        assert!(warnings().is_empty(), "{:#?}", warnings());
+
+        for text in ["cannot connect", "no leader", "after its removal", "node=6"] {
+            wait_until(text, || {
+                clock.put_ahead(Duration::from_secs(10));
+                has_line(&["WARN", text])
+            });
+        }
+    });
+}
+
+#[test]
+fn hosts_do_not_warn_of_a_rolling_restart() {
+    in_own_process("hosts_do_not_warn_of_a_rolling_restart", || {
+        record_logs();
+        let began_at = Instant::now();
+        let mut site = Site::<Sum>::stable(Kind::Hosts, 3);
+        for id in [1, 2, 3] {
+            site.restart(id);
+            site.wait_for_voters(&[1, 2, 3]);
+        }
+        site.stop_together(&site.follower_ids());
+        wait_until("the end of a contact", || has_line(&["lost the contact"]));
+        // Hosts have the real clock, so a stall can make a restart last too long.
+        let is_slow = began_at.elapsed() >= Duration::from_secs(60);
+        assert!(is_slow || warnings().is_empty(), "{:#?}", warnings());
     });
 }

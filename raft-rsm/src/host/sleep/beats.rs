@@ -84,11 +84,22 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         parts.routes.disk_hangs.store(disk_hangs, Ordering::Relaxed);
         host.contacts.is_full.store(parts.log.usage().room_bytes == 0, Ordering::Relaxed);
         host.contacts.beat_all(timeout, is_stuck || disk_hangs);
+        warn_of_absent_hosts(&parts.routes, now);
         drop(parts);
         // Wait at most the default heartbeat interval between beats, even if the replicas here use a longer
         // interval. Another host that has no replicas yet uses the default timing, and would otherwise time
         // out between two beats.
         runtime.sleep(interval.min(defaults.heartbeat_interval)).await;
+    }
+}
+
+/// Leaves out a host that shares no group with this one, because a drained host may be gone for good.
+fn warn_of_absent_hosts(routes: &Routes, now: Duration) {
+    for host in routes.host.contacts.take_long_absent(now) {
+        let absent = HostSet::from_iter([host]);
+        if lock(&routes.host.published).iter().any(|(_, it)| it.peers.meets(absent)) {
+            tracing::warn!(%host, "no contact with a host for a minute; start it, check the network, or drain it");
+        }
     }
 }
 

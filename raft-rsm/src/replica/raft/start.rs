@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, select};
@@ -14,6 +15,7 @@ use super::database::{Loaded, StartingMachine};
 use super::rebuild::check_rebuild;
 use super::{AnyRaft, Raft, first_status};
 use crate::error::{StartError, StopReason};
+use crate::grace::{Grace, warn_if};
 use crate::options::Options;
 use crate::program::{Program, has_entries};
 use crate::replica::backups::Backups;
@@ -350,6 +352,16 @@ impl Raft<()> {
         match wait {
             Some(Wait { text, .. }) => tracing::warn!(%node, "waits for {text}"),
             None => tracing::info!(%node, "takes part in the cluster"),
+        }
+    }
+
+    /// Like [`Raft::set_waits_for`], for a wait that a healthy start has too. It is a warning only once it has lasted.
+    pub(crate) fn set_usual_wait(&self, text: String, grace: &mut Grace, now: Duration) {
+        let wait = Wait::for_cluster(text);
+        let is_new = self.handle.set_wait_of_start(Some(&wait)).is_some();
+        if grace.runs_out(self.wait_kind() == Some(wait.kind), now) || is_new {
+            let node = self.handle.published.read(|status| status.id);
+            warn_if!(grace.is_over(), %node, "waits for {}", wait.text);
         }
     }
 

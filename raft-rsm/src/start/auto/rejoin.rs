@@ -15,7 +15,8 @@ use super::decision::Own;
 use super::round::{Asker, request};
 use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
-use crate::replica::wait::{Wait, WaitKind};
+use crate::grace::Grace;
+use crate::replica::wait::WaitKind;
 use crate::transport::request::identify;
 use crate::versions::FIRST;
 use crate::{Identity, MembershipError, Raft, Status};
@@ -33,7 +34,7 @@ impl Automatic {
         // The configuration may still name an earlier incarnation of this node. The status must
         // then show at once that the node waits, even before the task below has run.
         if !has_place(&raft.status().configuration, &self.own(identity)) {
-            raft.set_waits_for(Some(Wait::for_cluster(ADMISSION.to_owned())));
+            raft.set_usual_wait(ADMISSION.to_owned(), &mut Grace::default(), self.runtime.now());
         }
         let runtime = self.runtime.clone();
         let task = async move {
@@ -60,6 +61,7 @@ impl Automatic {
         // index is committed, so is the node's membership.
         let mut placed_at = None;
         let mut claims = Claims::default();
+        let mut grace = Grace::default();
         loop {
             let status = raft.status();
             let is_placed = has_place(&status.configuration, &own);
@@ -70,6 +72,10 @@ impl Automatic {
             if is_committed {
                 raft.set_waits_for(claims.check(raft, identity).await);
             }
+            // A large state may take long to arrive, and the leader warns if this node does not catch up.
+            if is_committed || !status.catching_up.is_empty() {
+                grace = Grace::default();
+            }
             // A node with the wrong program would never catch up, and would block other membership changes.
             let may_ask = raft.wait_kind() != Some(WaitKind::Program);
             if may_ask && (!is_placed || status.leader.is_none()) {
@@ -77,7 +83,7 @@ impl Automatic {
                 // Set `waits_for` only if the configuration still lacks this incarnation. A member that merely
                 // has no leader during an election does not count as waiting.
                 if !has_place(&raft.status().configuration, &own) {
-                    raft.set_waits_for(Some(Wait::for_cluster(text)));
+                    raft.set_usual_wait(text, &mut grace, self.runtime.now());
                 }
             }
             self.runtime.sleep(if is_committed { LOOK_AGAIN } else { ASK_AGAIN }).await;

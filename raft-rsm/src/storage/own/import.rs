@@ -23,7 +23,7 @@ pub(super) async fn import(env: &Env, factory: &dyn StorageFactory) -> Result<()
         return Err(StorageError::refused(&env.options.dir, problem));
     };
     begin_import(env, factory, files.identity()).await?;
-    tracing::warn!(path = %env.options.dir.display(), "moving the log and the snapshot into the node's own storage");
+    tracing::info!(path = %env.options.dir.display(), "moving the log and the snapshot into the node's own storage");
     let own = replace(env, factory, files.identity(), start.configuration.clone()).await?;
 
     let from = Arc::clone(&files);

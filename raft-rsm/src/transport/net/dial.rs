@@ -63,6 +63,12 @@ impl DialError {
         }
     }
 
+    /// Returns whether a node that starts or stops can cause this error. A node without data refuses its peers
+    /// with [`Refusal::Other`], and closes its port for a moment when it has found its cluster.
+    pub(crate) fn occurs_in_restart(&self) -> bool {
+        self.refusal().is_none_or(|refusal| refusal == Refusal::Other)
+    }
+
     /// Creates the error for a connection that was meant for `to`, but has reached `found`.
     pub(crate) fn misdirected(address: &str, found: Identity, to: &str) -> DialError {
         let Identity { cluster, node, .. } = found;

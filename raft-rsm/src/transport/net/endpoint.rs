@@ -289,8 +289,11 @@ impl Endpoint {
 
     /// Returns the protocol version of this node's connections to its peers.
     pub(crate) fn peer_version(&self) -> u16 {
-        let is_host = self.delivery().is_some_and(|delivery| delivery.inbox.is_host());
-        if is_host { HOST_PROTOCOL_VERSION } else { PROTOCOL_VERSION }
+        if self.is_host() { HOST_PROTOCOL_VERSION } else { PROTOCOL_VERSION }
+    }
+
+    pub(crate) fn is_host(&self) -> bool {
+        self.delivery().is_some_and(|delivery| delivery.inbox.is_host())
     }
 
     pub(crate) fn delivery(&self) -> Option<Delivery> {

@@ -19,6 +19,7 @@ use super::packets::receive_packets;
 use super::reader::{FrameReader, ReadError};
 use super::runs::{Connected, NO_RUN_ID, Process, RunId};
 use super::security::{Cause, Denial};
+use super::socket::is_disconnection;
 use crate::codec::refusal::NO_DATA;
 use crate::sync::{OnDrop, lock};
 use crate::transport::{FOREIGN_PEERS_MAX, PortAccess};
@@ -124,6 +125,14 @@ async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hel
             context.report(&denial, from);
             return None;
         }
+        // A client dials several nodes at once, and may end as soon as one has answered.
+        Err(ReadError::Io(error))
+            if is_disconnection(&error) && error.kind() != io::ErrorKind::TimedOut =>
+        {
+            context.counters.failed_handshakes.add(1);
+            tracing::debug!(?from, %error, "a connection has ended before its handshake");
+            return None;
+        }
         Err(error) => error.to_string(),
     };
     context.counters.failed_handshakes.add(1);
@@ -158,7 +167,10 @@ async fn answer_hello(
                 {
                     note_foreign_peer(endpoint, hello, *node);
                 }
-                if endpoint.context.may_warn(&format!("{:?}", refused.refusal)) {
+                // A caller may have identified this node just before the node found its cluster.
+                let is_usual = hello.cluster == Some(ClusterId::NO_DATA)
+                    || lock(&endpoint.accepted).is_leaving;
+                if !is_usual && endpoint.context.may_warn(&format!("{:?}", refused.refusal)) {
                     let me = endpoint.identity.node;
                     let from = reader.connection.peer_address;
                     tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");

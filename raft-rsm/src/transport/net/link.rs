@@ -27,6 +27,7 @@ use super::runs::{Connected, NO_RUN_ID, Process};
 use super::target::{ADDRESSES_MAX, Dial, Target};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::codec::packet_codec::packet_bytes;
+use crate::grace::{Grace, warn_if};
 use crate::identity::GroupId;
 use crate::runtime::within;
 use crate::sync::lock;
@@ -50,6 +51,14 @@ struct State {
     connection: Option<(Arc<Connection>, Incarnation)>,
     /// Dropping this sender skips the wait before the next dial.
     backoff_wait: Option<oneshot::Sender<()>>,
+}
+
+/// The failed dials since the latest connection.
+#[derive(Default)]
+struct Failures {
+    /// The errors that were logged, the latest first.
+    logged: VecDeque<String>,
+    grace: Grace,
 }
 
 impl State {
@@ -143,7 +152,7 @@ impl Link {
         let me = endpoint.identity.node;
         let peer = self.peer;
         let mut backoff = Backoff::new(limits.reconnect_min, limits.reconnect_max);
-        let mut last_errors = VecDeque::new();
+        let mut failures = Failures::default();
         let mut is_first = true;
         while !self.queue.is_closed() {
             if !self.is_wanted() && endpoint.remove_link(&self) {
@@ -162,7 +171,7 @@ impl Link {
                     counters.connects.add(1);
                     counters.reconnects.add(u64::from(!is_first));
                     is_first = false;
-                    last_errors.clear();
+                    failures = Failures::default();
                     let since = runtime.now();
                     let reached = dialled.identity.incarnation;
                     let mut next = Some(dialled);
@@ -182,7 +191,7 @@ impl Link {
                         endpoint.disconnected(peer);
                     }
                 }
-                Err(error) => self.dial_failed(&endpoint, error, &mut last_errors),
+                Err(error) => self.dial_failed(&endpoint, error, &mut failures),
             }
             // Skip the backoff if the link is closed. Normally `close` ends the wait by dropping
             // `backoff_wait`. But if `close` ran before `next_dial` stored that sender, the sender still
@@ -277,21 +286,28 @@ impl Link {
         is_same_process.then_some(successor)
     }
 
-    fn dial_failed(&self, endpoint: &Endpoint, error: DialError, last: &mut VecDeque<String>) {
+    fn dial_failed(&self, endpoint: &Endpoint, error: DialError, failures: &mut Failures) {
+        let Failures { logged, grace } = failures;
         let counters = &self.context.counters;
         match error.refusal() {
             Some(_) => counters.refused_dials.add(1),
             None => counters.failed_dials.add(1),
         }
+        // A removed peer may be gone for good. So may a drained host, and only the host knows which ones it needs.
+        let is_needed = self.target(|it| it.is_listed || it.wants_return()) && !endpoint.is_host();
+        if grace.runs_out(is_needed, self.context.runtime.now()) {
+            logged.clear();
+        }
+        let is_trouble = grace.is_over() || !error.occurs_in_restart();
         // The dial may be repeated every second, for days. So the link remembers its latest errors, and does
         // not log them again. The link keeps `ADDRESSES_MAX` errors, because each of the peer's addresses can
         // fail differently.
         let error = error.to_string();
-        if !last.contains(&error) {
+        if !logged.contains(&error) {
             let me = endpoint.identity.node;
-            tracing::warn!(%me, peer = %self.peer, %error, "cannot connect; trying again");
-            last.truncate(ADDRESSES_MAX - 1);
-            last.push_front(error);
+            warn_if!(is_trouble, %me, peer = %self.peer, %error, "cannot connect; trying again");
+            logged.truncate(ADDRESSES_MAX - 1);
+            logged.push_front(error);
         }
         self.target(Target::failed);
         // The queued packets are dropped, because they would be outdated at the next attempt.

@@ -93,6 +93,12 @@ impl Followers {
         self.watched.iter().any(|it| it.id == id && it.is_connected) && !self.is_overdue(id, state)
     }
 
+    /// Returns whether a voter is overdue although its connection is open.
+    pub(super) fn has_mute_voter(&self, state: &State) -> bool {
+        let mut connected = self.watched.iter().filter(|it| it.is_connected).map(|it| it.id);
+        connected.any(|id| state.node.configuration().is_voter(id) && self.is_overdue(id, state))
+    }
+
     /// Returns whether the follower is silent, or has not answered since its connection closed.
     pub(super) fn is_down(&self, id: NodeId) -> bool {
         self.silent.contains(&id)

@@ -1,6 +1,7 @@
 //! Notices that the cluster has removed this node. The leader sends a removed node no more entries, so the
 //! node must send its queries elsewhere.
 
+use crate::grace::Grace;
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::state::State;
 use crate::status::has_member;
@@ -11,6 +12,7 @@ pub(super) struct Removal {
     /// logged.
     was_member: bool,
     is_removed: bool,
+    grace: Grace,
 }
 
 impl Removal {
@@ -24,13 +26,16 @@ impl Removal {
         let id = node.id();
         let is_member = has_member(node.configuration(), id, node.incarnation());
         if self.was_member && !is_member && node.configuration_is_committed() {
-            tracing::warn!(node = %id, "the cluster has removed this node; stop it");
+            tracing::info!(node = %id, "the cluster has removed this node; stop it");
             self.was_member = false;
             self.is_removed = true;
             callers.queries.send_elsewhere();
         }
         self.is_removed &= !is_member;
         self.was_member |= is_member;
+        if self.grace.runs_out(self.is_removed, state.now) {
+            tracing::warn!(node = %id, "this node still runs a minute after its removal; stop it");
+        }
     }
 }
 

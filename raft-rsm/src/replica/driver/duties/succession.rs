@@ -32,6 +32,7 @@ use super::membership::Membership;
 use super::priorities::Priorities;
 use super::upgrade::Upgrade;
 use crate::error::TransferError;
+use crate::grace::warn_if;
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
@@ -132,7 +133,8 @@ impl Succession {
             Reason::Operator(_) => state.send(to, PeerMessage::Chosen),
             Reason::Impaired(own) => {
                 self.impairments_paused_until = after_timeouts(TRANSFER_EACH_TIMEOUTS, state);
-                tracing::warn!(%node, %to, "this node {own}; transferring leadership");
+                // After a restart, any voter may win the election before it has restored its state.
+                warn_if!(own != Impairment::Restoring, %node, %to, "this node {own}; transferring leadership");
             }
             Reason::MachineHangs(index) => tracing::warn!(
                 %node, %index, %to,
@@ -358,7 +360,7 @@ pub(super) fn advise_core(view: View<'_>, state: &mut State) {
 }
 
 /// Logs the reason if a tick has just made the leader's core hand over or step down.
-pub(super) fn log_move_of_core(was_transferring: bool, state: &State) {
+pub(super) fn log_move_of_core(was_transferring: bool, followers: &Followers, state: &State) {
     let node = state.node.id();
     if let Some(to) = state.node.transferring().filter(|_| !was_transferring) {
         tracing::warn!(%node, %to, "a write to the disk takes longer than the election timeout; transferring leadership");
@@ -369,7 +371,11 @@ pub(super) fn log_move_of_core(was_transferring: bool, state: &State) {
                 tracing::warn!(%node, ?waited, "a write to the disk hangs; stepping down")
             }
             None => {
-                tracing::warn!(%node, "no majority has answered for an election timeout; stepping down")
+                // Closed connections are a part of each shutdown of all nodes. `warnings.rs` reports a longer outage.
+                warn_if!(
+                    followers.has_mute_voter(state),
+                    %node, "no majority has answered for an election timeout; stepping down"
+                )
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Logs that a member has started from an old copy of its disk, and that this node is readmitted.
+//! Logs that a voter has long had no leader, that a member has started from an old copy of its disk, and that this
+//! node is readmitted.
 
 use std::mem;
 use std::time::Duration;
@@ -6,6 +7,7 @@ use std::time::Duration;
 use raft_core::NodeId;
 
 use super::NEVER;
+use crate::grace::Grace;
 use crate::replica::driver::state::State;
 
 #[derive(Default)]
@@ -49,5 +51,23 @@ impl Warnings {
             tracing::info!(node = %id, "readmitted: the node has its entries again");
         }
         NEVER
+    }
+}
+
+/// For how long this node has been a voter without a leader.
+#[derive(Default)]
+pub(super) struct Leaderless(Grace);
+
+impl Leaderless {
+    pub(super) fn run(&mut self, state: &State) {
+        let node = &state.node;
+        let id = node.id();
+        // A host warns once of an absent host, and not for each of its groups.
+        let lacks_leader = node.leader().is_none()
+            && node.configuration().is_voter(id)
+            && !state.settings.is_on_host;
+        if self.0.runs_out(lacks_leader, state.now) {
+            tracing::warn!(node = %id, "no leader for a minute; check that most voters run and reach each other");
+        }
     }
 }
