@@ -11,7 +11,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::routing::get;
 use raft_dashboard::Page;
-use raft_rsm::{Consistency, Raft, Status, host_in};
+use raft_rsm::{Consistency, Raft, Status};
 use raft_service::http::{Caller, HttpError, Json, Routes};
 use serde_json::{Value, json};
 
@@ -185,7 +185,9 @@ fn where_jobs_are(status: &Status) -> String {
     let full = status.configuration.members().into_iter().filter(|it| !witnesses.contains(&it.id));
     for (at, member) in full.enumerate() {
         let separator = if at == 0 { ":" } else { "," };
-        text += &format!("{separator} node {} on {}", member.id, host_in(&member.address));
+        let host =
+            member.address.rsplit_once(':').map_or(member.address.as_str(), |(host, _)| host);
+        text += &format!("{separator} node {} on {host}", member.id);
     }
     text + "."
 }
