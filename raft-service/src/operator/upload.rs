@@ -321,7 +321,8 @@ async fn clean_up(request: impl Future<Output = object_store::Result<()>>) -> Ou
     }
 }
 
-#[cfg(all(test, feature = "cloud"))]
+#[cfg(test)]
+#[cfg(feature = "cloud")]
 mod lost_response;
 
 #[cfg(test)]
