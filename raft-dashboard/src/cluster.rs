@@ -74,6 +74,7 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'
             evidence.cut = &cut;
             evidence.earlier = (readings.len() == READINGS_MAX).then(|| &readings[0].status);
             let mut state = state_json(own, evidence, leader_since.elapsed().as_secs());
+            state["has_untested_links"] = json!(peers.has_untested_links());
             state["service"] = json!(service);
             state["cluster"] = json!(raft.cluster_id().map(|id| id.to_string()));
             state

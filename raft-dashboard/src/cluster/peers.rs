@@ -22,10 +22,11 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// A link counts as cut if no packet returns within this time.
 const LINK_WAIT: Duration = Duration::from_secs(3);
 
-/// The test of a link that is under way, and the result of the previous one.
+/// The test of a link that is under way, and the latest result.
 struct LinkTest {
-    running: JoinHandle<bool>,
-    was_cut: bool,
+    /// Returns whether the link works, if the test can tell.
+    running: JoinHandle<Option<bool>>,
+    works: Option<bool>,
 }
 
 /// The latest information about a member.
@@ -87,22 +88,27 @@ impl Peers {
     pub(super) fn cut_links(&mut self, answers: &Answers) -> Vec<Link> {
         let mut earlier = std::mem::take(&mut self.links);
         for link in links::testable(answers) {
-            let start = |was_cut| {
+            let start = |works| {
                 let client = self.client.clone();
-                let is_cut =
-                    async move { links::test(&client, link, LINK_WAIT).await == Ok(Some(false)) };
-                LinkTest { running: tokio::spawn(is_cut), was_cut }
+                let test =
+                    async move { links::test(&client, link, LINK_WAIT).await.ok().flatten() };
+                LinkTest { running: tokio::spawn(test), works }
             };
             let test = match earlier.remove(&link) {
                 Some(mut test) => match (&mut test.running).now_or_never() {
-                    Some(is_cut) => start(is_cut.unwrap_or(false)),
+                    Some(works) => start(works.ok().flatten().or(test.works)),
                     None => test,
                 },
-                None => start(false),
+                None => start(None),
             };
             self.links.insert(link, test);
         }
-        self.links.iter().filter(|(_, test)| test.was_cut).map(|(link, _)| *link).collect()
+        let cut = self.links.iter().filter(|(_, test)| test.works == Some(false));
+        cut.map(|(link, _)| *link).collect()
+    }
+
+    pub(super) fn has_untested_links(&self) -> bool {
+        self.links.values().any(|test| test.works.is_none())
     }
 
     /// Restricts the calls to the node's own cluster, if it is known.
@@ -142,12 +148,12 @@ mod tests {
         let mut cut_links = || {
             runtime.block_on(async {
                 let answers = peers.ask(&cluster.node(NodeId(1)).status()).await;
-                peers.cut_links(&answers)
+                (peers.cut_links(&answers), peers.has_untested_links())
             })
         };
         cluster.network().cut(NodeId(3), NodeId(2));
-        test_support::wait_until("the cut", || cut_links() == [[NodeId(2), NodeId(3)]]);
+        test_support::wait_until("the cut", || cut_links().0 == [[NodeId(2), NodeId(3)]]);
         cluster.network().heal();
-        test_support::wait_until("no cut", || cut_links().is_empty());
+        test_support::wait_until("no cut", || cut_links() == (vec![], false));
     }
 }

@@ -99,6 +99,9 @@ fn warn_of_absent_hosts(routes: &Routes, now: Duration) {
         let absent = HostSet::from_iter([host]);
         if lock(&routes.host.published).iter().any(|(_, it)| it.peers.meets(absent)) {
             tracing::warn!(%host, "no contact with a host for a minute; start it, check the network, or drain it");
+        } else {
+            // It may get a shared group later.
+            routes.host.contacts.forget_absence(host);
         }
     }
 }
