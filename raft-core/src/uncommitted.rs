@@ -12,7 +12,7 @@ pub(crate) struct Uncommitted {
     /// The index just before the first entry that `costs_bytes` covers.
     before: LogIndex,
     costs_bytes: VecDeque<usize>,
-    bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 impl Uncommitted {

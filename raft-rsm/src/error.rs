@@ -242,8 +242,9 @@ pub enum MembershipError {
         configuration: Configuration,
     },
     /// *Definitely not*: the requested configuration is invalid, would have no reachable majority with room
-    /// on its disks, would have no voter that [can lead](crate::Status::impaired), or adds a voter whose
-    /// program is too old. A retry fails again until the cause has been fixed.
+    /// on its disks, would have no voter that [can lead](crate::Status::impaired), would rely on a
+    /// witness for entries that it may lack, or adds a voter whose program is too old. A retry fails again until the
+    /// cause has been fixed.
     #[error("{problem}")]
     Invalid {
         /// The reason.

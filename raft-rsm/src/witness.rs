@@ -12,8 +12,9 @@
 //! - The witness gets a leader's snapshot, because it lacks the snapshot's last entry. A majority has then stored
 //!   that entry without the witness. This argument fails for two witnesses, so [`check_voters`] refuses them.
 //!
-//! If the witness has lost entries that it had stored, a full node that was down meanwhile depends on the other full
-//! node until it has caught up. So does a full node that is new, or has lost entries itself.
+//! A new witness begins with a snapshot too, so `duties/health/dead_ends.rs` refuses to rely on it for a voter that
+//! lags. If the witness has lost entries that it had stored, a full node that was down meanwhile depends on the
+//! other full node until it has caught up. So does a full node that is new, or has lost entries itself.
 //!
 //! A witness applies no command (`applier/apply.rs`), refuses all requests (`driver/requests.rs`), and stores stubs
 //! as its snapshots. It leads only until a full voter has its log (`duties/succession.rs`).
@@ -24,7 +25,8 @@ use raft_core::{Incarnation, Member, NodeId};
 const TAG: u64 = u32::from_be_bytes(*b"witn") as u64;
 
 /// Why a witness is no source of a backup or a recovery.
-pub(crate) const HAS_NO_STATE: &str = "the node is a witness, which has no state; use a full node";
+pub(crate) const HAS_NO_STATE: &str =
+    "the node is a witness, which has no state; use a full node, or a backup of one";
 
 /// Returns the incarnation for a new data directory.
 pub(crate) fn new_incarnation(random: u64, is_witness: bool) -> Incarnation {

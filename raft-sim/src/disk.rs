@@ -169,6 +169,12 @@ impl Disk {
         self.lock().faults.capacity_bytes = capacity;
     }
 
+    /// Limits the disk to its present files and `bytes` more.
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        let mut state = self.lock();
+        state.faults.capacity_bytes = Some(state.used_bytes() + bytes);
+    }
+
     /// Sets the speed of the disk.
     pub fn set_speed(&self, speed: Speed) {
         self.lock().faults.speed = speed;

@@ -14,6 +14,7 @@
 //! - `invalid_changes.rs`: membership changes that the leader must refuse.
 //! - `slow_leaders.rs`: leaders with slow disks, which crash after they have applied early.
 //! - `slow_links.rs`: links with little bandwidth, and a catch-up over such a link.
+//! - `witness_outage.rs`: changes of the members beside a witness, while full nodes are down.
 
 mod active;
 mod answers;
@@ -30,6 +31,7 @@ mod operator;
 mod refusals;
 mod slow_leaders;
 mod slow_links;
+mod witness_outage;
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,6 +46,7 @@ use self::active::Active;
 pub(crate) use self::departures::Departure;
 pub(crate) use self::impaired::ImpairedWork;
 use self::operator::{Operator, POLL_INTERVAL};
+pub(crate) use self::witness_outage::WitnessOutage;
 use crate::cluster::AnyCluster;
 use crate::disk::Speed;
 use crate::event::{Crash, Event, Listener, Site};

@@ -45,7 +45,7 @@ use crate::cluster::{AnyCluster, Cluster, NodeSetup, Program};
 use crate::event::Listener;
 use crate::executor::Executor;
 use crate::faults::Faults;
-use crate::nemesis::{Departure, ImpairedWork, Nemesis};
+use crate::nemesis::{Departure, ImpairedWork, Nemesis, WitnessOutage};
 use crate::network::Network;
 use crate::observed::RowLayout;
 use crate::plan::{Bounds, Plan, PlanError, has_read_bursts, has_slow_machines};
@@ -372,6 +372,7 @@ impl Settings {
         let planned = self.bounds.draws_settings.then(|| PlannedWork {
             departure: Departure::draw(plan.seed, &self.bounds.faults),
             beside_impaired: ImpairedWork::draw(plan.seed, &self.bounds.faults),
+            outage: WitnessOutage::draw(plan, &self.bounds.faults, &run.cluster),
             ordered: ordered.clone(),
         });
         let story = story(

@@ -234,7 +234,7 @@ fn start_when_room_is_freed(cluster: &mut Cluster, flags: &[&str], disk: &SmallD
 }
 
 #[test]
-fn repair_on_a_full_disk_waits_for_room() {
+fn repair_on_a_full_disk_keeps_no_copies() {
     let mut cluster = start_cluster(2, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };
     // The log becomes too long for a copy in the reserve.
@@ -244,7 +244,8 @@ fn repair_on_a_full_disk_waits_for_room() {
     cluster.kill(1);
     damage(&cluster, 1, "log", "acknowledged");
     disk.fill();
-    start_when_room_is_freed(&mut cluster, &[], &disk);
+    cluster.restart(1);
+    cluster.node(1).logs(&["the repair keeps none"]);
     cluster.node(1).logs(&["the log is repaired"]);
 }
 

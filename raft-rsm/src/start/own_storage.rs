@@ -96,7 +96,7 @@ impl Locked for OwnStorage {
     }
 
     // The advice does not name `recover`, which cannot read a user-defined storage.
-    fn advice(_: NoSource, _: EntryId) -> String {
+    fn advice(_: Identity, _: NoSource, _: EntryId) -> String {
         "no full voter that answers can replace it; start the other nodes, and then this one; if there are \
          none, or they elect no leader, restore a backup"
             .to_owned()

@@ -50,7 +50,7 @@ pub(super) trait Locked: Sized + Send + 'static {
     fn cancel(repair: Self::Repair) -> Self;
 
     /// Says what the operator can do if no voter has the entries up to `last`.
-    fn advice(cause: NoSource, last: EntryId) -> String;
+    fn advice(own: Identity, cause: NoSource, last: EntryId) -> String;
 }
 
 impl Opening<'_> {
@@ -107,7 +107,7 @@ impl Opening<'_> {
                 {
                     storage
                 } else {
-                    return Err(loss.error.with_advice(&L::advice(cause, loss.last)).into());
+                    return Err(loss.error.with_advice(&L::advice(own, cause, loss.last)).into());
                 }
             }
         };
@@ -179,8 +179,11 @@ impl Locked for DataDir {
         repair.dir
     }
 
-    fn advice(cause: NoSource, last: EntryId) -> String {
+    fn advice(own: Identity, cause: NoSource, last: EntryId) -> String {
         match cause {
+            NoSource::Alone if own.is_witness() => {
+                "no other node is known that could replace the data; list the full nodes".to_owned()
+            }
             NoSource::Alone => "no other node is known that could replace the data; list the other \
                 members, or restore a backup; if only the log is damaged, you can also recover a new cluster \
                 from this directory, and accept the loss"
@@ -188,7 +191,7 @@ impl Locked for DataDir {
             NoSource::NotFound => format!(
                 "no full voter that answers has entry {} of term {} and knows this node as a member; start \
                  the other nodes, and then this one; if all of them run and elect no leader, recover the \
-                 cluster from an intact node",
+                 cluster from an intact full node, or restore a backup",
                 last.index, last.term
             ),
         }

@@ -7,8 +7,8 @@ use crate::error::with_causes;
 
 /// The remedy for a directory that has lost track of the node's votes or acknowledged entries.
 pub(super) const JOIN_AGAIN: &str = "replace the data directory by an empty one, and let the node \
-    join again (`Begin::Join`); if the other nodes lack a majority, first recover the cluster from one of them; if no other \
-    node has the data, restore a backup";
+    join again (`Begin::Join`); if the other nodes lack a majority, first recover the cluster from one of them, but not \
+    from a witness; if no other full node has the data, restore a backup";
 
 /// The remedy for damage that a running node finds.
 const RESTART: &str = "restart the node (`Begin::Again`), which repairs the damage or says what \
@@ -92,7 +92,7 @@ fn advised(error: &io::Error, start: &str, if_lost: &str) -> io::Error {
     with_remedy(error.kind(), with_causes(error), remedy)
 }
 
-pub(super) fn with_remedy(kind: ErrorKind, problem: String, remedy: String) -> io::Error {
+fn with_remedy(kind: ErrorKind, problem: String, remedy: String) -> io::Error {
     io::Error::new(kind, WithRemedy { problem, remedy })
 }
 

@@ -503,7 +503,7 @@ fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
 }
 
 /// Creates a directory. If it exists already, removes all its files except clutter (`is_clutter`).
-fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), AppendError> {
+pub(super) fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), AppendError> {
     let is_new = append::create_dir(fs, dir, StorageError::io("create", dir))?;
     if is_new {
         return Ok(());

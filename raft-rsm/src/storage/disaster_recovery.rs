@@ -146,7 +146,7 @@ impl Recovery {
         if recovery.configuration().members().is_empty() {
             if let Some(damage) = recovery.scan.damage {
                 return Err(
-                    damage.with_advice("no usable data is left; use another node or a backup")
+                    damage.with_advice("no usable data is left; use another full node or a backup")
                 );
             }
             let problem =
@@ -155,7 +155,7 @@ impl Recovery {
         }
         if recovery.stub().is_some() && recovery.state_folder().is_emptied()? {
             let problem =
-                "the database in its folder `state` is lost; use another node or a backup";
+                "the database in its folder `state` is lost; use another full node or a backup";
             return Err(StorageError::refused(&path, problem));
         }
         Ok(recovery)

@@ -6,7 +6,7 @@
 //!
 //! 1. `scan.rs` finds the damage. `wal/damage.rs` finds the last term and entry that the log had.
 //! 2. `start/source.rs` makes sure that another voter has the entries.
-//! 3. `Repair::begin` keeps copies of the affected log files, in case that voter fails too. The function
+//! 3. If there is room, `Repair::begin` keeps copies of the affected log files, in case that voter fails too. It
 //!    then records the last entry (`lost`) and a new, higher term (`repair_term`) in the `identity` file.
 //!    From then on, each start continues the repair.
 //! 4. `resume` removes the damaged data, and writes the new term into the log.
@@ -23,8 +23,9 @@ use raft_core::{
     Configuration, Entries, EntryId, HardState, LogIndex, NodeId, Term, Write, WriteId,
 };
 
-use super::advice::{JOIN_AGAIN, with_remedy};
-use super::data_dir::{DAMAGED, DataDir, LOG, create_dirs};
+use super::advice::JOIN_AGAIN;
+use super::append::AppendError;
+use super::data_dir::{DAMAGED, DataDir, LOG, clear_dir, create_dirs};
 use super::fs::{FileSystem, create_empty};
 use super::scan::Scan;
 use super::wal::Wal;
@@ -92,10 +93,15 @@ pub(crate) fn examine(
     };
     let log = dir.path.join(LOG);
     let Some(end) = scan.log.end_before_damage(&*env.fs, &log, &dir.owner)? else {
-        return Err(error.with_advice(&format!(
-            "the node may have lost a vote; {JOIN_AGAIN}, or recover a new cluster from this \
-             directory and accept the loss, if it still has a snapshot or a part of its log"
-        )));
+        let or_recover = match dir.owner.identity.is_witness() {
+            true => "",
+            false => {
+                ", or recover a new cluster from this directory and accept the loss, if it still has a \
+                 snapshot or a part of its log"
+            }
+        };
+        let advice = format!("the node may have lost a vote; {JOIN_AGAIN}{or_recover}");
+        return Err(error.with_advice(&advice));
     };
     let last = end.last.max(dir.owner.lost.unwrap_or_default());
     let unused_term = end.term.max(last.term).next();
@@ -104,22 +110,16 @@ pub(crate) fn examine(
     // as lost, even if the log had only a configuration and no entries.
     let last = last.max(EntryId::new(Term(1), LogIndex(1)));
     let repair = Repair { dir, last, unused_term, files_to_cut: scan.log.files_to_cut(&log) };
-    repair.check_room(env, &error)?;
     Ok(Examined::Damaged(Loss::new(error, last, &scan.configurations), Box::new(repair)))
 }
 
 impl Repair {
-    /// Fails if the disk has no room for the copies of the damaged log files that the repair keeps.
-    /// Without this check, the node would use up its reserve for copies that it cannot complete.
-    fn check_room(&self, env: &Env, damage: &StorageError) -> Result<(), StorageError> {
-        let len = |path: &Path| env.fs.open(path).and_then(|file| file.len_bytes()).unwrap_or(0);
-        let bytes = self.copies().map(|(from, to)| len(from).saturating_sub(len(&to))).sum();
-        if reserve::fits_at_start(env, bytes) {
-            return Ok(());
-        }
-        let problem = format!("{damage}; the copies of the damaged files need {bytes} bytes");
-        let full = with_remedy(io::ErrorKind::StorageFull, problem, "free some space".to_owned());
-        Err(StorageError::io("repair", &self.dir.path)(full))
+    /// Returns whether the copies would leave as much room again for the data that the leader sends.
+    fn has_room_for_copies(&self, fs: &dyn FileSystem) -> bool {
+        let len = |path: &Path| fs.open(path).and_then(|file| file.len_bytes()).unwrap_or(0);
+        let bytes: u64 =
+            self.copies().map(|(from, to)| (2 * len(from)).saturating_sub(len(&to))).sum();
+        fs.available_bytes(&self.dir.path).is_none_or(|free| free >= bytes)
     }
 
     /// Returns each log file that the repair removes or truncates, paired with the path of the file's copy.
@@ -141,10 +141,21 @@ impl Repair {
 
     /// Removes the damaged data, and opens the rest. This function blocks.
     pub(crate) fn begin(self, env: &Env) -> Result<FileStorage, StorageError> {
-        reserve::at_start(env, || self.keep_copies(&*env.fs))?;
+        let fs = &*env.fs;
+        match self.has_room_for_copies(fs).then(|| self.keep_copies(fs)) {
+            Some(Ok(())) => {}
+            Some(Err(error)) if !error.is_full() => return Err(error),
+            // The log of a witness may fill most of its disk, and the cluster may have no majority without this node.
+            Some(Err(_)) | None => {
+                let node = self.dir.owner.identity.node;
+                tracing::warn!(%node, "the disk has no room for copies of the damaged files, so the repair keeps none");
+                let folder = self.dir.path.join(DAMAGED);
+                reserve::at_start(env, || clear_dir(fs, &folder).map_err(AppendError::into_cause))?;
+            }
+        }
         let Repair { mut dir, last, unused_term, .. } = self;
         reserve::at_start(env, || {
-            dir.change_owner(&*env.fs, |owner| {
+            dir.change_owner(fs, |owner| {
                 owner.lost = Some(last);
                 owner.repair_term = Some(unused_term);
             })

@@ -229,20 +229,6 @@ pub(crate) fn at_start<T>(
     }
 }
 
-/// Returns whether a starting node can write `bytes`, and still keep half of the reserve for the log. If the
-/// free space is too small, first removes unfinished snapshots and log files. The caller must have locked the
-/// directory.
-pub(super) fn fits_at_start(env: &Env, bytes: u64) -> bool {
-    let held = open(env).and_then(|file| file.len_bytes().ok()).unwrap_or(0);
-    let missing = bytes.saturating_sub(held / 2);
-    let fits = || env.fs.available_bytes(&env.options.dir).is_none_or(|free| free >= missing);
-    if fits() {
-        return true;
-    }
-    let has_removed_files = remove_unfinished(env);
-    has_removed_files && fits()
-}
-
 fn open(env: &Env) -> Option<Arc<dyn File>> {
     env.fs.open(&env.options.dir.join(NAME)).ok()
 }

@@ -18,8 +18,8 @@ pub(super) struct WitnessLog {
     reached: BTreeMap<Incarnation, LogIndex>,
     /// The last entry that the witness's current write removes.
     compacts: Option<EntryId>,
-    /// The configurations that the witness has replaced since its last compaction. The events do not show which
-    /// one was in force when the witness decided.
+    /// The configurations that the witness has replaced since its last compaction, and those that were committed
+    /// beyond the end of its log. The events do not show by which one the witness decided.
     earlier: Vec<Configuration>,
 }
 
@@ -38,6 +38,7 @@ impl WitnessLog {
             let reached = self.reached.entry(node.incarnation).or_default();
             *reached = node.commit.min(node.stored.durable.log.end()).max(*reached);
         }
+        self.note_later_configurations(before);
         let Some(witness) = before.node(*id).filter(|node| is_of_witness(node.incarnation)) else {
             return Ok(());
         };
@@ -59,6 +60,16 @@ impl WitnessLog {
             }
         }
         Ok(())
+    }
+
+    fn note_later_configurations(&mut self, view: &View) {
+        let witnesses = view.nodes().filter(|(_, it)| is_of_witness(it.incarnation));
+        let Some(end) = witnesses.map(|(_, it)| it.last.index).min() else { return };
+        for (_, node) in view.nodes().filter(|(_, it)| it.commit >= it.last.index.max(end.next())) {
+            if !self.earlier.contains(&node.configuration) {
+                self.earlier.push(node.configuration.clone());
+            }
+        }
     }
 
     /// Returns a full voter that has never stored the entry `last`.

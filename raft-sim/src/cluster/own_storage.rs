@@ -44,6 +44,10 @@ impl AnyCluster {
         self.shared.has_own_storages.store(is_drawn, Ordering::Relaxed);
     }
 
+    pub(crate) fn draws_own_storages(&self) -> bool {
+        self.shared.has_own_storages.load(Ordering::Relaxed)
+    }
+
     /// Returns whether the data of the node is in its own storage.
     pub(crate) fn has_own_storage(&self, id: NodeId) -> bool {
         is_own(&self.disk(id))
@@ -55,8 +59,7 @@ impl AnyCluster {
         }
         // A node under repair keeps the built-in storage, because the library refuses to import such a log
         // into a storage of the user.
-        if !self.shared.has_own_storages.load(Ordering::Relaxed) || is_under_repair(&self.disk(id))
-        {
+        if !self.draws_own_storages() || is_under_repair(&self.disk(id)) {
             return false;
         }
         let choices = [Since::Never, Since::FirstStart, Since::FirstStart, Since::SomeRestart];

@@ -48,6 +48,7 @@ fn checksum_message(tagged: u64, checksum: u32) -> String {
         0xf2 => format!("Checksum {checksum:08x} at {index} asks for a confirmation"),
         0xf3 => format!("Checksum {checksum:08x} at {index} as an answer"),
         0xf4 => format!("Checksum {checksum:08x} at {index} asks only for an agreement"),
+        _ if tagged == u64::MAX - 8 => format!("Room for {checksum} KiB"),
         _ if tagged == u64::MAX - 7 => "Checksum request answered".to_owned(),
         _ => format!("Checksum {checksum:08x} at {tagged}"),
     }

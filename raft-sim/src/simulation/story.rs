@@ -13,7 +13,7 @@ use super::readers::Readers;
 use crate::checkers;
 use crate::cluster::AnyCluster;
 use crate::executor::WORLD;
-use crate::nemesis::{Departure, ImpairedWork, Nemesis};
+use crate::nemesis::{Departure, ImpairedWork, Nemesis, WitnessOutage};
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::registers::ordered::OrderedCallers;
@@ -38,6 +38,7 @@ const OPERATIONS_BESIDE_DEPARTURE: usize = 10;
 pub(super) struct PlannedWork {
     pub(super) departure: Option<Departure>,
     pub(super) beside_impaired: Option<ImpairedWork>,
+    pub(super) outage: Option<WitnessOutage>,
     pub(super) ordered: Option<OrderedCallers>,
 }
 
@@ -115,6 +116,10 @@ pub(super) async fn story(
         let readers = Readers::new(&cluster, query, random);
         futures::join!(join_all(work), readers.beside(&nemesis, departure));
         nemesis.shut_down_others(checkers::LEADER_WITHIN).await;
+        catch_up(&cluster).await;
+    }
+    if let Some(outage) = planned.outage {
+        outage.carry_out(&nemesis).await;
         catch_up(&cluster).await;
     }
     if let Some(witness) = plan.setups.iter().find(|setup| setup.options.witness) {

@@ -11,7 +11,7 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, Summary, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 59] = [
+const KINDS: [&str; 60] = [
     "damaged engine",
     "full disk at a first start",
     "overload",
@@ -69,6 +69,7 @@ const KINDS: [&str; 59] = [
     "departure by removal",
     "departure by shutdown",
     "departure by transfer",
+    "outage beside a witness",
     "refused snapshots",
     "work beside an impaired voter",
 ];

@@ -37,8 +37,21 @@ pub(crate) fn leader() -> State {
 }
 
 pub(crate) fn leader_with_followers() -> (State, Vec<Node>) {
-    let mut state = follower();
-    let mut others = vec![node(2), node(3)];
+    leader_of(follower(), vec![node(2), node(3)])
+}
+
+/// Like [`leader_with_followers`], but node 3 is a witness.
+pub(crate) fn leader_with_witness() -> (State, Vec<Node>) {
+    let node = |id| {
+        let voters = Configuration::new([1, 2, 3].map(NodeId), []).unnamed();
+        let mut restored = Restored::first_start(voters);
+        restored.incarnation = crate::witness::new_incarnation(id, id == 3);
+        Node::new(raft_core::Options::new(NodeId(id)), restored).unwrap()
+    };
+    leader_of(State::new(node(1), Options::new(NodeId(1)), Duration::ZERO), vec![node(2), node(3)])
+}
+
+fn leader_of(mut state: State, mut others: Vec<Node>) -> (State, Vec<Node>) {
     state.node.step(Input::Tick(state.now));
     state.now = state.node.next_tick();
     state.node.step(Input::Tick(state.now));

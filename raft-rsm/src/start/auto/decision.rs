@@ -117,7 +117,8 @@ impl Own<'_> {
         });
         let Some((cluster, leader)) = leaders.max_by_key(|(_, status)| status.term) else {
             return Err(format!(
-                "a leader; if a majority of the voters has lost its data, recover the cluster from another node ({})",
+                "a leader; {} ({})",
+                self.advice_without_leader(round),
                 self.describe(round, |_| true)
             ));
         };
@@ -130,6 +131,18 @@ impl Own<'_> {
             None => {
                 Err(format!("a place in cluster {cluster}, which has no node {id}; add the node"))
             }
+        }
+    }
+
+    fn advice_without_leader(&self, round: &Round) -> &'static str {
+        let statuses = || self.running(round).map(|(_, status)| status);
+        let has_state = |it: &Status| !it.is_witness() && has_entries(it.last.index);
+        if statuses().any(Status::is_witness) && !statuses().any(has_state) {
+            "a witness has no state, so start a full node that has its data, or else restore a backup"
+        } else if statuses().any(|it| !it.witnesses().is_empty()) {
+            "if a majority of the voters has lost its data, recover the cluster from a full node"
+        } else {
+            "if a majority of the voters has lost its data, recover the cluster from another node"
         }
     }
 
@@ -223,6 +236,9 @@ impl Own<'_> {
                 format!("node {id}: {reason}")
             }
             Answer::Silent(reason) => format!("node {id} does not answer: {reason}"),
+            Answer::Running(cluster, status) if status.is_witness() => {
+                format!("node {id} at {address} is the witness of cluster {cluster}")
+            }
             Answer::Running(cluster, _) => {
                 format!("node {id} at {address} is in cluster {cluster}")
             }

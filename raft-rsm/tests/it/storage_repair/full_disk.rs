@@ -101,17 +101,25 @@ fn start_removes_an_unfinished_snapshot_before_the_reserve() {
 }
 
 #[test]
-fn repair_without_room_for_its_copies_changes_nothing() {
-    let (disk, peer) = full();
-    let path = last_segment(&disk);
-    disk.put(&path, &[disk.contents(&path), vec![0; 160_000]].concat());
-    damage(&disk, "command 12");
-    let before = (files(&disk), reserve(&disk));
-    let error = raft_rsm::with_causes(&start(&disk, &peer).unwrap_err());
-    assert!(error.contains("the copies of the damaged files need"), "{error}");
-    assert!((files(&disk), reserve(&disk)) == before);
-    disk.set_free_bytes(Some(160_000));
-    assert_eq!(check(&start(&disk, &peer).unwrap()), Some(11));
+fn repair_without_room_for_copies_survives_each_crash() {
+    let (damaged, peer) = full();
+    damaged.set_free_bytes(None);
+    let path = last_segment(&damaged);
+    damaged.put(&path, &[damaged.contents(&path), vec![0; 160_000]].concat());
+    damage(&damaged, "command 9");
+    damaged.crash();
+    for operation in 1.. {
+        let disk = damaged.copy(operation as u64);
+        disk.set_free_bytes(Some(100_000));
+        disk.die_after(operation);
+        let has_ended = start(&disk, &peer).is_ok();
+        disk.crash();
+        assert_eq!(check(&start(&disk, &peer).unwrap()), Some(8), "operation {operation}");
+        assert!(disk.state_of_dir(&options().dir.join("damaged")).is_empty());
+        if has_ended {
+            break;
+        }
+    }
 }
 
 /// The room ends in the record, or at each byte of the sync marker and the new identity in turn.

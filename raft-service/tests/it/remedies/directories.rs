@@ -60,7 +60,7 @@ fn sole_voter_returns_from_a_backup_or_a_recovery() {
     serves(&mut site);
 
     fs::write(site.path("node1/identity"), "damaged").unwrap();
-    restart(&site).fails(2, "if no other node has the data, restore a backup");
+    restart(&site).fails(2, "if no other full node has the data, restore a backup");
     site.service("node --id 1 --data backup").fails(2, "restore the backup as a new cluster");
     site.wipe(1);
     let restore = format!("restore --from backup --data node1 --members {list} --json");

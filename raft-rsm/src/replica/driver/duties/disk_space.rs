@@ -1,13 +1,16 @@
 //! Watches the free space on the disks, so that a leader refuses commands before a write fails.
 //!
 //! A node with a full disk tells the other members. `succession.rs` decides whether a leader with a full disk
-//! hands over.
+//! hands over. `disk_space/witness.rs` has the additional rules for a witness.
+
+mod witness;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{Entry, Envelope, Member, Message, NodeId, Payload};
+use raft_core::{Entry, Member, NodeId};
 
+use self::witness::WitnessRoom;
 use super::NEVER;
 use super::followers::Followers;
 use crate::options::Options;
@@ -36,7 +39,7 @@ pub(super) struct DiskSpace {
     claim: Option<Claim>,
     /// The size of the entries that were written since the measurement of `measured_bytes` began.
     written_bytes: u64,
-    /// The size of the commands that this leader has accepted, and has not written yet.
+    /// The size of the commands that this leader or witness has accepted, and has not written yet.
     unwritten_bytes: u64,
     /// After a command was refused: the bytes needed for that command and for the accepted ones that are not
     /// written yet. The disk counts as full until more than this is free.
@@ -52,6 +55,10 @@ pub(super) struct DiskSpace {
     is_full: bool,
     /// The members with full disks, each with the time at which its report expires.
     full_peers: BTreeMap<NodeId, Duration>,
+    /// On a leader: the latest report of a witness with little room.
+    witness_room: Option<Box<WitnessRoom>>,
+    /// On a witness: the size of the commands that it has accepted since the last ones that fitted.
+    overdraft_bytes: u64,
 }
 
 impl DiskSpace {
@@ -106,7 +113,11 @@ impl DiskSpace {
     }
 
     pub(super) fn accepted(&mut self, command_bytes: usize) {
-        self.unwritten_bytes += (Entry::OVERHEAD_BYTES + command_bytes) as u64;
+        let bytes = (Entry::OVERHEAD_BYTES + command_bytes) as u64;
+        self.unwritten_bytes += bytes;
+        if let Some(room) = &mut self.witness_room {
+            room.bytes = room.bytes.saturating_sub(bytes);
+        }
         self.follow_shared_room();
     }
 
@@ -122,6 +133,9 @@ impl DiskSpace {
         self.written_bytes -= self.measuring.take().unwrap_or(0);
         // Updates `is_full` at once, so that this round's proposals are checked against the new measurement.
         self.run(state);
+        if let Some(leader) = state.node.leader().filter(|_| !state.leads()) {
+            self.report_room(leader, state);
+        }
     }
 
     pub(super) fn heard_of_disk(&mut self, peer: NodeId, is_full: bool, state: &State) {
@@ -136,8 +150,13 @@ impl DiskSpace {
         self.follow_shared_room();
         self.is_full
             || !self.full_peers.is_empty()
-            || self.free_bytes() <= self.wanted_bytes
+            || self.lacks_room(state)
             || (self.claim.is_none() && self.must_measure(state.now))
+    }
+
+    fn lacks_room(&self, state: &State) -> bool {
+        let least_bytes = if state.options.witness { witness::FULL_BYTES } else { 0 };
+        self.free_bytes() <= self.wanted_bytes.max(least_bytes)
     }
 
     fn must_measure(&self, now: Duration) -> bool {
@@ -151,7 +170,7 @@ impl DiskSpace {
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         let now = state.now;
         let node = state.node.id();
-        if !state.leads() {
+        if !state.leads() && !state.options.witness {
             self.unwritten_bytes = 0;
         }
         self.full_peers.retain(|_, until| *until > now);
@@ -169,7 +188,7 @@ impl DiskSpace {
                 state.actions.push(Action::MeasureFreeSpace);
             }
         }
-        let is_full = self.is_database_full || self.free_bytes() <= self.wanted_bytes;
+        let is_full = self.is_database_full || self.lacks_room(state);
         let has_changed = is_full != self.is_full;
         self.is_full = is_full;
         if has_changed && is_full {
@@ -200,27 +219,14 @@ impl DiskSpace {
             // Another replica may have freed the room.
             self.run(state);
         }
-        let wanted_bytes = self.unwritten_bytes + (Entry::OVERHEAD_BYTES + command_bytes) as u64;
+        let bytes = (Entry::OVERHEAD_BYTES + command_bytes) as u64;
+        self.check_room_of_witness(bytes, state, followers);
+        let wanted_bytes = self.unwritten_bytes + bytes;
         if !self.is_full && wanted_bytes >= self.free_bytes() {
             self.wanted_bytes = wanted_bytes;
             self.run(state);
         }
         !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state, followers))
-    }
-
-    /// Drops the commands for a full witness while a majority has room without it. They would use up the witness's
-    /// reserve, and its write would then block the compaction that frees its disk. The core sends them again later.
-    /// A configuration passes, because it tells the witness whose confirmations it needs for that compaction.
-    pub(super) fn spare_full_witness(
-        &self,
-        messages: &mut Vec<Envelope>,
-        state: &State,
-        followers: &Followers,
-    ) {
-        let Some(witness) = self.full_peers().find(|id| state.is_witness(*id)) else { return };
-        if self.quorum_has_space(state, followers) {
-            messages.retain(|it| it.to != witness || !has_only_commands(&it.message));
-        }
     }
 
     pub(super) fn full_peers(&self) -> impl Iterator<Item = NodeId> {
@@ -229,9 +235,25 @@ impl DiskSpace {
 
     /// A member that has not answered lately counts as full.
     pub(super) fn quorum_has_space(&self, state: &State, followers: &Followers) -> bool {
+        self.quorum_has_space_without(None, state, followers)
+    }
+
+    fn quorum_has_space_without(
+        &self,
+        excluded: Option<NodeId>,
+        state: &State,
+        followers: &Followers,
+    ) -> bool {
+        let is_full = |id| self.full_peers.contains_key(&id) || excluded == Some(id);
+        // The commands would wait for a follower that catches up. If it failed again, they would stay at the end
+        // of the log, and the witness could not store its removal.
+        let is_witness_full =
+            excluded.is_some() || self.full_peers().any(|id| state.is_witness(id));
+        let peers = if is_witness_full { state.node.status().peers } else { Vec::new() };
+        let lags = |id| peers.iter().any(|it| it.id == id && it.matched < state.node.commit());
         let has_space = |id| match id == state.node.id() {
             true => !self.is_full,
-            false => !self.full_peers.contains_key(&id) && !followers.is_overdue(id, state),
+            false => !is_full(id) && !lags(id) && !followers.is_overdue(id, state),
         };
         let has_majority = |voters: &[Member]| {
             let with_space = voters.iter().filter(|voter| has_space(voter.id));
@@ -240,11 +262,6 @@ impl DiskSpace {
         let configuration = state.node.configuration();
         has_majority(configuration.voters()) && has_majority(configuration.outgoing())
     }
-}
-
-fn has_only_commands(message: &Message) -> bool {
-    let Message::AppendEntries { entries, .. } = message else { return false };
-    !entries.is_empty() && entries.iter().all(|it| matches!(it.payload, Payload::Command(_)))
 }
 
 #[cfg(test)]

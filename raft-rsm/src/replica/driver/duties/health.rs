@@ -5,8 +5,9 @@
 //! commands in this minute, and answer none. So a follower reports its [`Impairment`] to the leader
 //! (`health/reports.rs`). A node without a report counts as able to serve.
 //!
-//! Invariant: the removal of a voter that is dead or full is never refused.
+//! Invariant: the removal of a voter that is dead or full is refused only if no majority can store it.
 
+mod dead_ends;
 mod reports;
 
 use std::time::Duration;
@@ -50,6 +51,8 @@ pub(super) enum Objection {
     /// The change may begin once this voter has applied the log.
     WaitFor(NodeId),
     Refuse(String),
+    /// The cause may be an entry that is under way, so the change is refused only if this objection lasts.
+    RefuseSoon(String),
 }
 
 /// Notices that the machine takes too long to reach the commit index. Only heartbeats update it, so a write
@@ -200,12 +203,23 @@ impl Health {
         matches!(self.of(id), Some(Impairment::Restoring | Impairment::Lagging))
     }
 
-    /// Decides whether this leader may change the voters to those of `target`.
-    ///
+    /// Decides whether this leader may change the voters to those of `target`. The core itself refuses a change that
+    /// fails because of silent voters alone.
+    pub(super) fn check_change(
+        &self,
+        target: &Configuration,
+        state: &State,
+        followers: &Followers,
+    ) -> Result<(), Objection> {
+        self.check_service(target, state, followers)?;
+        self.check_room(target, state, followers)?;
+        self.check_cover(target, state, followers)
+    }
+
     /// Commands need a majority with room for their entries, and one voter that can lead. A voter that restores,
     /// lags or hangs still stores entries, so it counts for the majority. Only a change that makes things worse
-    /// meets an objection. The core itself refuses a change that fails because of silent voters alone.
-    pub(super) fn check_change(
+    /// meets an objection.
+    fn check_service(
         &self,
         target: &Configuration,
         state: &State,

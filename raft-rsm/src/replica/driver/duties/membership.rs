@@ -34,6 +34,8 @@ pub(super) struct Membership {
     lookup: Option<Box<(IncarnationLookup, ChangeCaller, Duration)>>,
     current: Option<Box<Current>>,
     refusals: Refusals,
+    /// When the present [`Objection::RefuseSoon`] ends the change.
+    refuses_at: Option<Duration>,
 }
 
 /// The change that the core carries out.
@@ -181,14 +183,19 @@ impl Membership {
         let objection =
             judge(&lookup.change.clone().target(configuration), state).err().filter(|_| is_judged);
         let waits_until = deadline.saturating_sub(state.options.request_timeout);
+        let refuses_at = refusal_time(&mut self.refuses_at, objection.as_ref(), state);
         let verdict = match objection {
             None => Ok(()),
             Some(Objection::WaitFor(_)) if state.now < waits_until => return waits_until,
             Some(Objection::WaitFor(id)) => {
                 Err(MembershipError::NotCaughtUp { id, configuration: configuration.clone() })
             }
-            Some(Objection::Refuse(problem)) => Err(MembershipError::Invalid { problem }),
+            Some(Objection::RefuseSoon(_)) if state.now < refuses_at => return refuses_at,
+            Some(Objection::Refuse(problem) | Objection::RefuseSoon(problem)) => {
+                Err(MembershipError::Invalid { problem })
+            }
         };
+        self.refuses_at = None;
         let Some((lookup, caller, deadline)) = self.lookup.take().map(|it| *it) else {
             return NEVER;
         };
@@ -281,13 +288,20 @@ impl Membership {
             return lookup_until;
         };
         // The leader learns of a new voter's impairment only while that node catches up.
-        let is_healthy = judge(target, state).is_ok();
-        // It also learns only then whether the new voter is a witness.
-        let checked = match check_witnesses(target, state) {
+        let objection = judge(target, state).err();
+        let is_healthy = objection.is_none();
+        let refuses_at = refusal_time(&mut self.refuses_at, objection.as_ref(), state);
+        let verdict = match objection {
+            Some(Objection::RefuseSoon(problem)) if refuses_at <= state.now => Err(problem),
+            // It also learns only then whether the new voter is a witness.
+            Some(_) | None => check_witnesses(target, state),
+        };
+        let checked = match verdict {
             Err(problem) if state.node.cancel_change() => Err(problem),
             Ok(()) | Err(_) => new_voters.run(state, upgrade, is_healthy),
         };
         match checked {
+            Ok(ask_at) if state.now < refuses_at => lookup_until.min(ask_at).min(refuses_at),
             Ok(ask_at) => lookup_until.min(ask_at),
             Err(problem) => {
                 self.ended(Err(MembershipError::Invalid { problem }), state, callers);
@@ -308,6 +322,7 @@ impl Membership {
             Ok(members) => tracing::info!(%node, ?members, "the membership has changed"),
             Err(error) => tracing::warn!(%node, %error, "the membership has not changed"),
         }
+        self.refuses_at = None;
         if let Some(member) = self.current.take().and_then(|it| it.rejoining) {
             self.refusals.ended(member, result.as_ref().err(), state);
         }
@@ -319,6 +334,18 @@ impl Membership {
             caller.answer(Err(MembershipError::Stopped));
         }
     }
+}
+
+/// Updates [`Membership::refuses_at`], and returns it.
+fn refusal_time(
+    refuses_at: &mut Option<Duration>,
+    objection: Option<&Objection>,
+    state: &State,
+) -> Duration {
+    let grace = silence_max(state).min(state.options.request_timeout / 4);
+    let lasts = matches!(objection, Some(Objection::RefuseSoon(_)));
+    *refuses_at = lasts.then(|| refuses_at.unwrap_or(state.after(grace)));
+    refuses_at.unwrap_or(NEVER)
 }
 
 /// Fails if a leader must not change the voters to those of `target`, because of their roles. A cluster that was
@@ -373,6 +400,26 @@ mod tests {
             first_receipt.error(),
             Some(MembershipError::NotHeard { id: NodeId(4), .. })
         ));
+    }
+
+    #[test]
+    fn lasting_objection_ends_a_change_that_is_not_in_the_log() {
+        const FULL: Judge<'static> = &|_, _| Err(Objection::RefuseSoon("full".to_owned()));
+        for first_judge in [ANY, FULL] {
+            let mut membership = Membership::default();
+            let mut callers = Callers::default();
+            let mut state = leader();
+            let upgrade = Upgrade::default();
+            let (operator, mut receipt) = caller();
+            let remove = MembershipChange::Remove(NodeId(3));
+            membership.change(remove, operator, &mut state, &mut callers, first_judge);
+            state.now = membership.run(&mut state, &mut callers, &upgrade, FULL);
+            assert_eq!(receipt.result(), None);
+            membership.run(&mut state, &mut callers, &upgrade, FULL);
+            let problem = "full".to_owned();
+            assert_eq!(receipt.error(), Some(MembershipError::Invalid { problem }));
+            assert!(!membership.is_changing(&state));
+        }
     }
 
     #[test]

@@ -238,7 +238,9 @@ impl Snapshots {
     /// growth limit, because each replica's share of the host's log budget changes over time.
     fn measure_log(&mut self, state: &State, disk: &DiskSpace) -> LogExtent {
         let growth_bytes_max = state.options.snapshot_log_bytes.min(state.settings.log_share_bytes);
-        self.compaction.set_growth_bytes_max(growth_bytes_max);
+        // A stub costs little, and a small disk must not fill up before one is due.
+        let room_bytes = if self.is_witness { disk.offered_bytes() } else { u64::MAX };
+        self.compaction.set_growth_bytes_max(growth_bytes_max.min(room_bytes));
         LogExtent {
             bytes: state.log_bytes,
             free_bytes: disk.known_free_bytes(),

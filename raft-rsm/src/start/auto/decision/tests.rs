@@ -147,6 +147,14 @@ fn wiped_node_joins_only_a_leader_that_has_its_place() {
 }
 
 #[test]
+fn wiped_node_advises_a_backup_if_only_a_witness_has_data() {
+    let incarnation = witness::new_incarnation(30, true);
+    let status = new_status(NodeId(3), Configuration::default());
+    let witness = Answer::Running(OURS, Box::new(Status { incarnation, ..status }));
+    assert_waits(decides(&own(2), [empty(1), empty(2), witness]), "or else restore a backup");
+}
+
+#[test]
 fn wiped_node_ignores_a_foreign_cluster() {
     let foreign = running(THEIRS, Role::Leader, &members(&[11]));
     let ours = |role| running(OURS, role, &members(&[10, 21, 30]));

@@ -75,7 +75,8 @@ impl Stall {
                 "it refuses the snapshot as too long; raise its option snapshot_bytes_max"
             }
             Stall::WitnessLeads => {
-                "it needs a snapshot, which a witness does not have; start the other full node"
+                "it needs a snapshot, which a witness does not have; start the other full node; if that node's \
+                 data is lost, recover the cluster from this follower, or restore a backup"
             }
             Stall::TransfersFail => {
                 "the transfers of a snapshot to it fail again and again; check its log, the free \

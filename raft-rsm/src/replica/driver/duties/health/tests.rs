@@ -1,4 +1,4 @@
-use raft_core::{Incarnation, Node};
+use raft_core::Node;
 
 use super::*;
 use crate::replica::driver::backpressure::Gate;
@@ -25,7 +25,10 @@ struct Stand {
 impl Stand {
     /// Both followers have just answered.
     fn leader() -> Stand {
-        let (state, others) = leader_with_followers();
+        Stand::of(leader_with_followers())
+    }
+
+    fn of((state, others): (State, Vec<Node>)) -> Stand {
         let mut stand = Stand {
             health: Health::default(),
             priorities: Priorities::new(&state),
@@ -51,7 +54,7 @@ impl Stand {
     }
 
     fn answer(&mut self, id: u64) {
-        self.followers.answered(NodeId(id), Incarnation(0), &self.state);
+        self.followers.heard(NodeId(id), self.state.now);
         self.health.heartbeat_answered(NodeId(id), &self.state);
     }
 
@@ -271,5 +274,35 @@ fn removal_of_a_dead_or_full_voter_is_never_refused() {
             harm_of_other(&mut stand, 2);
             assert_eq!(stand.judge(&[1, 2]), Ok(()));
         }
+    }
+}
+
+#[test]
+fn change_is_refused_if_a_needed_node_cannot_store_it() {
+    let mut stand = Stand::leader();
+    stand.state.propose(command(1)).unwrap();
+    stand.report(3, Impairment::DiskFull);
+    assert_eq!(stand.judge(&[1, 2]), Ok(()));
+    stand.followers.disconnected(NodeId(2));
+    let Err(Objection::RefuseSoon(problem)) = stand.judge(&[1, 3]) else { panic!("it may begin") };
+    assert!(problem.contains("needs node 3") && problem.contains("or start node 2"), "{problem}");
+    exchange(&mut stand.state, &mut stand.others[1..]);
+    assert_eq!(stand.judge(&[1, 3]), Ok(()), "the change fits into the reserve");
+}
+
+#[test]
+fn witness_and_lagging_voters_must_not_become_a_majority() {
+    let mut stand = Stand::of(leader_with_witness());
+    stand.followers.disconnected(NodeId(2));
+    assert_eq!(stand.judge(&[2, 3, 4]), Ok(()), "node 2 has all entries");
+    stand.state.propose(command(1)).unwrap();
+    exchange(&mut stand.state, &mut stand.others[1..]);
+    for voters in [&[2, 3, 4][..], &[2, 3]] {
+        let Err(Objection::RefuseSoon(problem)) = stand.judge(voters) else { panic!("{voters:?}") };
+        assert!(problem.contains("first let node 2 catch up, or remove it"), "{problem}");
+    }
+    for voters in [&[1, 3][..], &[1, 2, 3], &[1, 3, 4], &[1, 2, 3, 4], &[1, 2, 4], &[1, 2, 3, 4, 5]]
+    {
+        assert_eq!(stand.judge(voters), Ok(()), "{voters:?}");
     }
 }
