@@ -288,7 +288,8 @@ pub(crate) fn check_belongs(
         let problem = format!(
             "it belongs to cluster {}, not to {cluster}; check the path, the members' addresses \
                  and the pinned cluster id; if this directory is the right one, for example after \
-                 a recovery, stop the other nodes and empty their directories; otherwise empty this one",
+                 a restore or a recovery, pin its id if you pin one, and stop the other nodes and empty their \
+                 directories; otherwise empty this one",
             identity.cluster
         );
         return Err(StorageError::refused(path, problem));
