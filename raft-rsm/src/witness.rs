@@ -10,7 +10,8 @@
 //!
 //! - The witness compacts its log. It waits until all full voters have the entries (`duties/snapshots/full_voters.rs`).
 //! - The witness gets a leader's snapshot, because it lacks the snapshot's last entry. A majority has then stored
-//!   that entry without the witness. This argument fails for two witnesses, so [`check_voters`] refuses them.
+//!   that entry without the witness. This argument fails for two witnesses, so [`check_voters`] refuses them. A full
+//!   witness compacts by the same argument.
 //!
 //! A new witness begins with a snapshot too, so `duties/health/dead_ends.rs` refuses to rely on it for a voter that
 //! lags. If the witness has lost entries that it had stored, a full node that was down meanwhile depends on the

@@ -1,5 +1,6 @@
 //! A witness compacts only entries that all full voters have stored. It has no snapshot to send, so a voter that
-//! lacked such an entry could not take over after the loss of the other full nodes.
+//! lacked such an entry could not take over after the loss of the other full nodes. The exception is a full witness
+//! whose whole log a majority has stored without it.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -9,6 +10,7 @@ use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member,
 use super::View;
 use crate::cluster::witness::is_of_witness;
 use crate::event::Event;
+use crate::network::reported_full_disk;
 
 /// The part of the checker [`super::Durability`] that checks each compaction of a witness.
 #[derive(Debug, Default)]
@@ -18,13 +20,18 @@ pub(super) struct WitnessLog {
     reached: BTreeMap<Incarnation, LogIndex>,
     /// The last entry that the witness's current write removes.
     compacts: Option<EntryId>,
-    /// The configurations that the witness has replaced since its last compaction, and those that were committed
-    /// beyond the end of its log. The events do not show by which one the witness decided.
+    /// The configurations that the witness has replaced since its last compaction. The events do not show which
+    /// one was in force when the witness decided.
     earlier: Vec<Configuration>,
+    /// The witness, while it reports a full disk.
+    full: Option<NodeId>,
+    /// Whether an entry beyond the log of the full witness was committed, since its last compaction.
+    is_bypassed: bool,
 }
 
 impl WitnessLog {
     pub(super) fn observe(&mut self, before: &View, event: &Event) -> Result<(), String> {
+        self.watch_full_witness(before, event);
         let (Event::Progress { node: id, .. }
         | Event::Configured { node: id, .. }
         | Event::WriteBegan { node: id, .. }
@@ -38,7 +45,6 @@ impl WitnessLog {
             let reached = self.reached.entry(node.incarnation).or_default();
             *reached = node.commit.min(node.stored.durable.log.end()).max(*reached);
         }
-        self.note_later_configurations(before);
         let Some(witness) = before.node(*id).filter(|node| is_of_witness(node.incarnation)) else {
             return Ok(());
         };
@@ -51,7 +57,8 @@ impl WitnessLog {
         {
             let earlier = mem::take(&mut self.earlier);
             let mut known = earlier.iter().filter(|members| !members.voters().is_empty());
-            if let Some(voter) = self.lacking(&witness.configuration, last)
+            if !mem::take(&mut self.is_bypassed)
+                && let Some(voter) = self.lacking(&witness.configuration, last)
                 && known.all(|members| self.lacking(members, last).is_some())
             {
                 return Err(format!(
@@ -62,14 +69,16 @@ impl WitnessLog {
         Ok(())
     }
 
-    fn note_later_configurations(&mut self, view: &View) {
-        let witnesses = view.nodes().filter(|(_, it)| is_of_witness(it.incarnation));
-        let Some(end) = witnesses.map(|(_, it)| it.last.index).min() else { return };
-        for (_, node) in view.nodes().filter(|(_, it)| it.commit >= it.last.index.max(end.next())) {
-            if !self.earlier.contains(&node.configuration) {
-                self.earlier.push(node.configuration.clone());
-            }
+    fn watch_full_witness(&mut self, view: &View, event: &Event) {
+        if let Event::Sent { packet, .. } = event
+            && let Some(is_full) = reported_full_disk(packet)
+            && view.node(packet.from()).is_some_and(|it| is_of_witness(it.incarnation))
+        {
+            self.full = is_full.then_some(packet.from());
         }
+        self.full.take_if(|id| view.node(*id).is_none_or(|it| !it.is_running));
+        let witness = self.full.and_then(|id| view.node(id));
+        self.is_bypassed |= witness.is_some_and(|it| it.last.index < view.commit());
     }
 
     /// Returns a full voter that has never stored the entry `last`.

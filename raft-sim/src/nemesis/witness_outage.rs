@@ -72,6 +72,8 @@ impl WitnessOutage {
                 nemesis.emit(Event::FaultEnded { kind: NAME });
             }
             nemesis.recover(WITHIN).await;
+            // A leader delays each compaction for a follower that lags.
+            self.cluster.sleep(Duration::from_secs(3)).await;
         };
         select(pin!(story), pin!(nemesis.shut_down_others(Duration::MAX))).await;
     }

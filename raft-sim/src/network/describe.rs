@@ -40,6 +40,12 @@ pub(crate) fn is_state_checksum(packet: &Packet) -> bool {
     matches!(packet, Packet::Checksum(it) if it.index.0 >> TAG_SHIFT == 0)
 }
 
+/// Returns whether the sender's disk is full, if the packet reports that.
+pub(crate) fn reported_full_disk(packet: &Packet) -> Option<bool> {
+    let Packet::Checksum(it) = packet else { return None };
+    (it.index.0 == u64::MAX - 2).then_some(it.checksum != 0)
+}
+
 fn checksum_message(tagged: u64, checksum: u32) -> String {
     let index = tagged % (1 << TAG_SHIFT);
     match tagged >> TAG_SHIFT {

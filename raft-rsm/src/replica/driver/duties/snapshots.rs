@@ -146,7 +146,8 @@ impl Snapshots {
     ) -> Duration {
         let Some(mut pending) = self.pending.take() else { return NEVER };
         if self.is_witness
-            && let Some(ask_at) = pending.full_voters.ask(pending.snapshot.last.index, state)
+            && let Some(ask_at) =
+                pending.full_voters.ask(pending.snapshot.last.index, disk.is_full(), state)
         {
             self.pending = Some(pending);
             return ask_at;

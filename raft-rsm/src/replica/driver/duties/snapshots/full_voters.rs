@@ -2,10 +2,14 @@
 //!
 //! Suppose that the leader and the witness have committed entries while the other full node was down, and that the
 //! leader then loses its disk. Only the witness's log can still give these entries to that node.
+//!
+//! A full witness also compacts if a later entry than its last one is committed. A majority has then stored its whole
+//! log without it, as for a leader's snapshot. Otherwise it could never store the removal of the voter for which it
+//! waits, because that comes after the commands that it has dropped.
 
 use std::time::Duration;
 
-use raft_core::{Configuration, Incarnation, LogIndex, Member};
+use raft_core::{Incarnation, LogIndex, Member};
 
 use super::{Action, State};
 use crate::grace::Grace;
@@ -17,9 +21,8 @@ use crate::witness;
 #[derive(Default)]
 pub(super) struct FullVoters {
     confirmed: Vec<Incarnation>,
-    /// A voter's commit index, with the configuration that is committed there. A full witness stores no further
-    /// commands, so its own log may never get the removal of the voter for which it waits.
-    told: Option<(LogIndex, Configuration)>,
+    /// The highest commit index that a voter has reported.
+    commit: LogIndex,
     grace: Grace,
     ask_at: Duration,
 }
@@ -28,26 +31,27 @@ impl FullVoters {
     /// Records the status of a node. Its entries up to `commit` are final, and those up to `durable` survive a crash.
     pub(super) fn take_status(&mut self, status: &Status, last: LogIndex, state: &State) {
         let Status { id, incarnation, commit, durable, .. } = *status;
-        if !self.members(state).is_voter_as(id, incarnation) {
+        if !state.node.configuration().is_voter_as(id, incarnation) {
             return;
         }
         if commit.min(durable) >= last && !self.confirmed.contains(&incarnation) {
             self.confirmed.push(incarnation);
         }
-        if commit >= status.last.index && self.told.as_ref().is_none_or(|(at, _)| *at < commit) {
-            self.told = Some((commit, status.configuration.clone()));
-        }
-    }
-
-    fn members<'s>(&'s self, state: &'s State) -> &'s Configuration {
-        let newer = self.told.as_ref().filter(|(at, _)| *at > state.node.last().index);
-        newer.map_or(state.node.configuration(), |(_, members)| members)
+        self.commit = self.commit.max(commit);
     }
 
     /// Asks the full voters until all have confirmed the entry `last`. Returns when to ask again, or `None` if the
     /// witness may compact its log.
-    pub(super) fn ask(&mut self, last: LogIndex, state: &mut State) -> Option<Duration> {
-        let members = self.members(state).clone();
+    pub(super) fn ask(
+        &mut self,
+        last: LogIndex,
+        is_full: bool,
+        state: &mut State,
+    ) -> Option<Duration> {
+        if is_full && self.commit > state.node.last().index {
+            return None;
+        }
+        let members = state.node.configuration().clone();
         let voters = members.voters().iter().chain(members.outgoing());
         let full = Vec::from_iter(voters.filter(|it| !witness::is_witness(it)));
         let has_confirmed =
@@ -76,20 +80,17 @@ impl FullVoters {
 }
 
 #[test]
-fn witness_learns_of_a_removal_that_its_log_lacks() {
-    use raft_core::NodeId;
-
+fn full_witness_compacts_if_the_others_commit_without_it() {
     let (mut state, _) = crate::replica::driver::fixtures::leader_with_witness();
     let stub = state.node.last().index;
-    let mut status = crate::testing::status::new_status(NodeId(1), Configuration::default());
-    status.configuration = state.node.configuration().without_member(NodeId(2));
+    let mut status = crate::testing::status::new_status(state.node.id(), Default::default());
     status.incarnation = state.node.incarnation();
-    status.last.index = stub.next();
-    status.durable = stub.next();
     let mut voters = FullVoters::default();
-    for (commit, waits) in [(stub, true), (stub.next(), false)] {
+    for (commit, is_full, waits) in
+        [(stub, true, true), (stub.next(), false, true), (stub.next(), true, false)]
+    {
         status.commit = commit;
         voters.take_status(&status, stub, &state);
-        assert_eq!(voters.ask(stub, &mut state).is_some(), waits);
+        assert_eq!(voters.ask(stub, is_full, &mut state).is_some(), waits);
     }
 }
