@@ -56,7 +56,7 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'
     ticks.reset();
     let mut readings = VecDeque::from([Reading::of(&raft)]);
     let mut leader_since = Instant::now();
-    while let Some(previous) = readings.back().filter(|previous| previous.status.running) {
+    while let Some(previous) = readings.back() {
         // The process ends soon after the node, so the last sample does not wait for a tick.
         select(pin!(ticks.tick()), pin!(raft.stopped())).await;
         let now = Reading::of(&raft);
@@ -83,6 +83,9 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'
             Value::Null
         };
         page.publish(&state, &now.values_since(previous), !own.running);
+        if !own.running {
+            return;
+        }
         if readings.len() == READINGS_MAX {
             readings.pop_front();
         }
