@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use raft_core::{Entries, Envelope, Message, NodeId, Payload};
+use raft_core::{Entry, Envelope, Message, NodeId, Payload};
 
 use super::{BLOCK_BYTES, DiskSpace, Followers, PeerMessage, REPORT_LASTS, State};
 use crate::transport::Packet;
@@ -65,8 +65,8 @@ impl DiskSpace {
         }
     }
 
-    /// Returns `false` for commands that do not fit. The leader sends them again later. Other entries pass, because a
-    /// configuration tells the witness whose confirmations it needs for a compaction.
+    /// Returns `false` for commands that do not fit. The leader sends them again later. A message without commands
+    /// passes, because the reserve is meant for elections and changes of the members.
     pub(in super::super) fn witness_admits(&mut self, packet: &Packet, state: &State) -> bool {
         let Packet::Raft(Envelope { message, .. }) = packet else { return true };
         let Message::AppendEntries { previous, entries, .. } = message else { return true };
@@ -81,7 +81,7 @@ impl DiskSpace {
         if self.unwritten_bytes + bytes < self.free_bytes() {
             self.overdraft_bytes = 0;
             self.wanted_bytes = 0;
-        } else if are_commands(entries) {
+        } else if entries.iter().any(is_command) {
             let overdraft_bytes = self.overdraft_bytes + bytes.next_multiple_of(BLOCK_BYTES);
             if overdraft_bytes > OVERDRAFT_BYTES_MAX {
                 self.wanted_bytes = bytes;
@@ -133,7 +133,7 @@ impl DiskSpace {
         let Some(witness) = self.full_peers().find(|id| state.is_witness(*id)) else { return };
         let has_only_commands = |message: &Message| {
             let Message::AppendEntries { entries, .. } = message else { return false };
-            !entries.is_empty() && are_commands(entries)
+            !entries.is_empty() && entries.iter().all(is_command)
         };
         if self.quorum_has_space(state, followers) {
             messages.retain(|it| it.to != witness || !has_only_commands(&it.message));
@@ -150,13 +150,13 @@ impl DiskSpace {
     }
 }
 
-fn are_commands(entries: &Entries) -> bool {
-    entries.iter().all(|entry| matches!(entry.payload, Payload::Command(_)))
+fn is_command(entry: &Entry) -> bool {
+    matches!(entry.payload, Payload::Command(_))
 }
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Entry, EntryId, LogIndex, Term};
+    use raft_core::{EntryId, LogIndex, Term};
 
     use super::*;
     use crate::replica::driver::fixtures::*;
@@ -164,8 +164,13 @@ mod tests {
     const KIB: usize = 1024;
 
     fn next_entry(payload: Payload) -> Packet {
-        let entry = Entry { id: EntryId::new(Term(1), LogIndex(1)), payload };
-        let entries = [entry].into_iter().collect();
+        next_entries([payload])
+    }
+
+    fn next_entries(payloads: impl IntoIterator<Item = Payload>) -> Packet {
+        let entry =
+            |(index, payload)| Entry { id: EntryId::new(Term(1), LogIndex(index)), payload };
+        let entries = (1..).zip(payloads).map(entry).collect();
         let append =
             Message::AppendEntries { previous: EntryId::ZERO, entries, commit: LogIndex::ZERO };
         Packet::Raft(test_cluster::envelope(NodeId(2), NodeId(1), 1, append))
@@ -178,6 +183,8 @@ mod tests {
         let command = |bytes| next_entry(Payload::Command(vec![0; bytes].into()));
         assert!(disk.witness_admits(&command(90_000), &state));
         assert!(!disk.witness_admits(&command(110_000), &state));
+        let mixed = next_entries([Payload::Command(vec![0; 110_000].into()), Payload::Empty]);
+        assert!(!disk.witness_admits(&mixed, &state));
         disk.run(&mut state);
         assert!(disk.is_full());
 
