@@ -25,8 +25,8 @@ pub(super) struct WitnessLog {
     earlier: Vec<Configuration>,
     /// The witness, while it reports a full disk.
     full: Option<NodeId>,
-    /// Whether an entry beyond the log of the full witness was committed, since its last compaction.
-    is_bypassed: bool,
+    /// The end of each witness's log when it was last full, and a later entry was committed.
+    bypassed: BTreeMap<Incarnation, LogIndex>,
 }
 
 impl WitnessLog {
@@ -57,7 +57,7 @@ impl WitnessLog {
         {
             let earlier = mem::take(&mut self.earlier);
             let mut known = earlier.iter().filter(|members| !members.voters().is_empty());
-            if !mem::take(&mut self.is_bypassed)
+            if self.bypassed.get(&witness.incarnation).is_none_or(|end| *end < last.index)
                 && let Some(voter) = self.lacking(&witness.configuration, last)
                 && known.all(|members| self.lacking(members, last).is_some())
             {
@@ -78,7 +78,8 @@ impl WitnessLog {
         }
         self.full.take_if(|id| view.node(*id).is_none_or(|it| !it.is_running));
         let witness = self.full.and_then(|id| view.node(id));
-        self.is_bypassed |= witness.is_some_and(|it| it.last.index < view.commit());
+        let bypassed = witness.filter(|it| it.last.index < view.commit());
+        self.bypassed.extend(bypassed.map(|it| (it.incarnation, it.last.index)));
     }
 
     /// Returns a full voter that has never stored the entry `last`.

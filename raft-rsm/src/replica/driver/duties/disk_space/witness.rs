@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use raft_core::{Entry, Envelope, Message, NodeId, Payload};
+use raft_core::{Entry, EntryId, Envelope, Message, NodeId, Payload};
 
 use super::{BLOCK_BYTES, DiskSpace, Followers, PeerMessage, REPORT_LASTS, State};
 use crate::transport::Packet;
@@ -70,8 +70,10 @@ impl DiskSpace {
     pub(in super::super) fn witness_admits(&mut self, packet: &Packet, state: &State) -> bool {
         let Packet::Raft(Envelope { message, .. }) = packet else { return true };
         let Message::AppendEntries { previous, entries, .. } = message else { return true };
-        let last = state.node.last().index;
-        if previous.index > last || entries.last().is_none_or(|entry| entry.id.index <= last) {
+        let EntryId { term, index: last } = state.node.last();
+        // An entry of a later term replaces the end of the log, so it needs room too.
+        let is_stored = |entry: &Entry| entry.id.index <= last && entry.id.term <= term;
+        if previous.index > last || entries.last().is_none_or(is_stored) {
             return true;
         }
         if state.node.durable() >= last {
@@ -156,7 +158,7 @@ fn is_command(entry: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{EntryId, LogIndex, Term};
+    use raft_core::{LogIndex, Term};
 
     use super::*;
     use crate::replica::driver::fixtures::*;

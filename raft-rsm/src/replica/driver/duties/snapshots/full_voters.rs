@@ -48,7 +48,9 @@ impl FullVoters {
         is_full: bool,
         state: &mut State,
     ) -> Option<Duration> {
-        if is_full && self.commit > state.node.last().index {
+        // The entries that a witness has lost may have been committed with its help.
+        let lost = state.node.lost().map_or(LogIndex::ZERO, |it| it.index);
+        if is_full && self.commit > state.node.last().index.max(lost) {
             return None;
         }
         let members = state.node.configuration().clone();
@@ -93,4 +95,6 @@ fn full_witness_compacts_if_the_others_commit_without_it() {
         voters.take_status(&status, stub, &state);
         assert_eq!(voters.ask(stub, is_full, &mut state).is_some(), waits);
     }
+    state.node.set_lost(raft_core::EntryId::new(state.node.term(), stub.next()));
+    assert!(voters.ask(stub, true, &mut state).is_some());
 }
