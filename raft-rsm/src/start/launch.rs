@@ -193,12 +193,17 @@ impl Start {
     ) -> Result<Opened, ServeError> {
         let runtime = &*self.connections.runtime;
         let grace = std::sync::Mutex::default();
-        let waits_for = |text: String| raft.set_usual_wait(text, &mut lock(&grace), runtime.now());
+        // A wait for other nodes is no part of an attempt's work, and may take hours.
+        let works_since = std::sync::Mutex::new(runtime.now());
+        let waits_for = |text: String| {
+            *lock(&works_since) = runtime.now();
+            raft.set_usual_wait(text, &mut lock(&grace), runtime.now());
+        };
         let mut begin = self.begin;
         let is_locked =
             |error: &_| matches!(error, ServeError::Storage(StorageError::InUse { .. }));
         loop {
-            let began_at = runtime.now();
+            *lock(&works_since) = runtime.now();
             let open = || self.open(begin, machine, automatic, &waits_for);
             match retry_while_held(runtime, is_locked, open).await {
                 Err(ServeError::Storage(error)) if error.is_full() => {
@@ -218,7 +223,8 @@ impl Start {
                 begin = begin.map(|_| Begin::Again);
             }
             // Each attempt reads all data, which can be slow. So pause at least as long as the attempt took.
-            runtime.sleep(OPEN_AGAIN.max(runtime.now().saturating_sub(began_at))).await;
+            let took = runtime.now().saturating_sub(*lock(&works_since));
+            runtime.sleep(OPEN_AGAIN.max(took)).await;
         }
     }
 

@@ -249,6 +249,11 @@ fn power_failures_after_two_starts_are_no_damage() {
 }
 
 #[test]
+fn late_founder_with_a_full_disk_goes_on_once_it_has_room() {
+    passes(95_001_161..95_001_162, Bounds::default().duration);
+}
+
+#[test]
 fn nodes_find_damaged_rows_and_are_rebuilt() {
     let faults = Faults::parse("bit-rot").unwrap();
     let bounds = Bounds { nodes: Some(3), operations: Some(20), faults, ..Bounds::default() };
