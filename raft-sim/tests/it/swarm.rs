@@ -254,6 +254,11 @@ fn late_founder_with_a_full_disk_goes_on_once_it_has_room() {
 }
 
 #[test]
+fn new_leader_forgets_that_the_witness_was_full_in_an_earlier_term() {
+    passes(97_000_961..97_000_962, Bounds::default().duration);
+}
+
+#[test]
 fn nodes_find_damaged_rows_and_are_rebuilt() {
     let faults = Faults::parse("bit-rot").unwrap();
     let bounds = Bounds { nodes: Some(3), operations: Some(20), faults, ..Bounds::default() };

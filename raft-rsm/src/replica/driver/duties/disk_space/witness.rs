@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use raft_core::{Entry, EntryId, Envelope, Message, NodeId, Payload};
+use raft_core::{Entry, EntryId, Envelope, Message, NodeId, Payload, Term};
 
 use super::{BLOCK_BYTES, DiskSpace, Followers, PeerMessage, REPORT_LASTS, State};
 use crate::transport::Packet;
@@ -29,6 +29,8 @@ pub(super) struct WitnessRoom {
     /// The reported room, less the entries that the witness still has to store.
     pub(super) bytes: u64,
     until: Duration,
+    /// This node's term when the report arrived.
+    term: Term,
 }
 
 /// The side of the witness.
@@ -103,7 +105,8 @@ impl DiskSpace {
             let under_way_bytes = state.node.uncommitted_bytes() as u64;
             let bytes = (u64::from(kib) * 1024).saturating_sub(under_way_bytes);
             let until = state.after(REPORT_LASTS);
-            self.witness_room = Some(Box::new(WitnessRoom { id, bytes, until }));
+            let term = state.node.term();
+            self.witness_room = Some(Box::new(WitnessRoom { id, bytes, until, term }));
         }
     }
 
@@ -114,8 +117,11 @@ impl DiskSpace {
         state: &State,
         followers: &Followers,
     ) {
-        // A witness with much room sends no report. A witness that is down would send one if it could.
-        self.witness_room.take_if(|it| it.until <= state.now && followers.answers(it.id, state));
+        // A witness with much room sends no report. A witness that is down would send one if it could. But it
+        // reports anew in each term, and has not told this node of any room that it gained under another leader.
+        let is_replaced =
+            |it: &WitnessRoom| it.term < state.node.term() || followers.answers(it.id, state);
+        self.witness_room.take_if(|it| it.until <= state.now && is_replaced(it));
         if let Some(&WitnessRoom { id, bytes: room_bytes, .. }) = self.witness_room.as_deref()
             && room_bytes < bytes
             && !self.quorum_has_space_without(Some(id), state, followers)
@@ -158,7 +164,7 @@ fn is_command(entry: &Entry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{LogIndex, Term};
+    use raft_core::LogIndex;
 
     use super::*;
     use crate::replica::driver::fixtures::*;
