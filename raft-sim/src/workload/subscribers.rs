@@ -159,6 +159,10 @@ impl Subscribers {
                     }
                 }
                 Some(Err(SubscriptionError::Stopped)) if node.is_some() => return,
+                // This subscriber has died with its process. The simulator ends a slow query of that process by a panic.
+                Some(Err(_)) if node.is_some_and(|node| self.cluster.status(node).is_none()) => {
+                    return;
+                }
                 Some(Err(error)) => return self.report(number, &format!("has failed: {error}")),
                 None => return self.report(number, "has ended without an error"),
             }
