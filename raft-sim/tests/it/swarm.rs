@@ -254,7 +254,7 @@ fn late_founder_with_a_full_disk_goes_on_once_it_has_room() {
 }
 
 #[test]
-fn new_leader_forgets_that_the_witness_was_full_in_an_earlier_term() {
+fn leader_forgets_a_full_witness_of_an_earlier_term() {
     passes(97_000_961..97_000_962, Bounds::default().duration);
 }
 

@@ -117,8 +117,8 @@ impl DiskSpace {
         state: &State,
         followers: &Followers,
     ) {
-        // A witness with much room sends no report. A witness that is down would send one if it could. But it
-        // reports anew in each term, and has not told this node of any room that it gained under another leader.
+        // A witness with much room sends no report, so an old report ends once the witness answers. It also ends
+        // with its term, because the witness may have regained room under another leader.
         let is_replaced =
             |it: &WitnessRoom| it.term < state.node.term() || followers.answers(it.id, state);
         self.witness_room.take_if(|it| it.until <= state.now && is_replaced(it));
