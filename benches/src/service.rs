@@ -5,7 +5,6 @@
 //! | `compare` | the program `compare`: its command line, scenarios and report |
 //! | `growth` | the program `growth` |
 //! | `large` | the program `large` |
-//! | `overload` | the program `overload` |
 //! | `interfaces` | `compare interfaces`: each interface on each kind of state |
 //! | `layers` | the clusters for the criterion benchmark `service` |
 //! | `contestant` | the interfaces, settings and checks that all implementations share |
@@ -15,7 +14,6 @@
 //! | `manual` | a store that is written and started as the manual teaches |
 //! | `sql` | inserts into SQLite, in three processes of `raft-sqlite` or of hiqlite |
 //! | `hosts` | many groups in three processes |
-//! | `raft_engine` | the same with raft-rs and raft-engine |
 //! | `bare_log` | the least that a replicated log can do, in three processes |
 //! | `peers` | the other implementations, with the feature `peers` |
 //! | `load` | concurrent clients, in a closed or an open loop, or in a pipeline |
@@ -37,11 +35,9 @@ mod layers;
 mod load;
 mod manual;
 mod network;
-mod overload;
 #[cfg(feature = "peers")]
 mod peers;
 mod process;
-mod raft_engine;
 mod replicas;
 mod sql;
 mod system_calls;
@@ -50,4 +46,3 @@ pub use self::compare::compare;
 pub use self::growth::growth;
 pub use self::large::large;
 pub use self::layers::{in_one_process, in_three_processes};
-pub use self::overload::overload;

@@ -68,7 +68,7 @@ async fn connect(nodes: Vec<Node>, count: usize) -> Result<Vec<Client>> {
     while clients.len() < count {
         match connect().await {
             Ok(client) => clients.push(client),
-            Err(error) if began.elapsed() > Duration::from_secs(60) => return Err(error),
+            Err(error) if began.elapsed() > Duration::from_mins(1) => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
         }
     }

@@ -90,9 +90,6 @@ struct Arguments {
     /// The program that `cargo build --release` makes in benches/hiqlite. Default: none
     #[arg(long, value_name = "PATH")]
     hiqlite: Option<PathBuf>,
-    /// The program that `cargo build --release` makes in benches/raft-engine. Default: none
-    #[arg(long, value_name = "PATH")]
-    raft_engine: Option<PathBuf>,
     /// The program kv-example. Default: the one beside this program
     #[arg(long, value_name = "PATH")]
     kv_example: Option<PathBuf>,
@@ -209,9 +206,6 @@ impl Arguments {
         if contestant == Contestant::Hiqlite {
             return Ok(self.hiqlite.is_none().then_some("name its program with --hiqlite"));
         }
-        if contestant == Contestant::RaftEngine {
-            return Ok(self.raft_engine.is_none().then_some("name its program with --raft-engine"));
-        }
         let is_baseline = matches!(contestant, Contestant::BareLog | Contestant::NoSnapshots);
         if !contestant.is_ours() && !is_baseline && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));
@@ -247,8 +241,6 @@ impl Arguments {
             self.kv_example.as_deref()
         } else if contestant == Contestant::Hiqlite {
             self.hiqlite.as_deref()
-        } else if contestant == Contestant::RaftEngine {
-            self.raft_engine.as_deref()
         } else {
             self.etcd.as_deref().filter(|_| contestant == Contestant::Etcd)
         };

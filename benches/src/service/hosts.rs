@@ -24,7 +24,7 @@ pub(super) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 pub(super) const STUCK: GroupId = GroupId(1 << 40);
 pub(super) const CLIENTS: usize = 1024;
 const CALLS_MAX: usize = 256;
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const WAIT_MAX: Duration = Duration::from_mins(5);
 
 #[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
 pub(super) enum Kind {
@@ -75,7 +75,7 @@ impl Hosts {
         })?;
         let options = ConnectOptions::new(&cluster).tokio(Handle::current());
         let options =
-            options.deadline(Duration::from_secs(60)).call_timeout(Duration::from_secs(20));
+            options.deadline(Duration::from_mins(1)).call_timeout(Duration::from_secs(20));
         let client = options.connect_hosts();
         let all = async || Ok(try_join_all(IDS.map(|id| client.status(id))).await?);
         servers.watch(eventually(all)).await?;
@@ -162,7 +162,8 @@ impl Hosts {
         Ok(statuses.iter().map(|it| it.log_syncs as f64).sum())
     }
 
-    /// Returns the figures of [`measure`].
+    /// Writes once to each group, and then measures a write load. Returns three figures: writes per second,
+    /// microseconds of CPU time per write, and syncs per write. The last two are summed over all hosts.
     pub(super) async fn writes(
         mut self,
         groups: usize,
@@ -170,10 +171,15 @@ impl Hosts {
         window: Duration,
     ) -> Result<Vec<f64>> {
         self.create(groups).await?;
-        let write = async |load| self.write(load, self.groups.len(), bytes).await;
-        let (figures, commands) =
-            measure(&self.servers, groups, window, write, async || self.syncs().await).await?;
-        self.check(commands).await.map(|()| figures)
+        let first = self.write(Load::counted(CALLS_MAX, groups as u64), groups, bytes).await?;
+        let syncs_before = self.syncs().await?;
+        let cpu_before = self.servers.cpu_seconds()?;
+        let tally = self.write(Load::timed(CLIENTS, window), groups, bytes).await?;
+        let cpu = self.servers.cpu_seconds()? - cpu_before;
+        let syncs = self.syncs().await? - syncs_before;
+        self.check(first.succeeded + tally.succeeded).await?;
+        let writes = tally.succeeded as f64;
+        Ok(vec![tally.rate()?, cpu * 1e6 / writes, syncs / writes])
     }
 }
 
@@ -182,24 +188,4 @@ impl Hosts {
 pub(super) fn group_of(number: u64, groups: usize) -> usize {
     const PRIME: u64 = 1_000_003;
     usize::try_from(number * PRIME % groups as u64).unwrap_or_default()
-}
-
-/// Writes once to each group, and then measures a write load. Returns three figures: writes per second,
-/// microseconds of CPU time per write, and syncs per write. The last two are summed over all servers. Also
-/// returns the total number of writes.
-pub(super) async fn measure(
-    servers: &Servers,
-    groups: usize,
-    window: Duration,
-    write: impl AsyncFn(Load) -> Result<Tally>,
-    syncs: impl AsyncFn() -> Result<f64>,
-) -> Result<(Vec<f64>, u64)> {
-    let first = write(Load::counted(CALLS_MAX, groups as u64)).await?;
-    let syncs_before = syncs().await?;
-    let cpu_before = servers.cpu_seconds()?;
-    let tally = write(Load::timed(CLIENTS, window)).await?;
-    let cpu = servers.cpu_seconds()? - cpu_before;
-    let writes = tally.succeeded as f64;
-    let figures = vec![tally.rate()?, cpu * 1e6 / writes, (syncs().await? - syncs_before) / writes];
-    Ok((figures, first.succeeded + tally.succeeded))
 }

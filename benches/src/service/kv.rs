@@ -198,7 +198,7 @@ impl Restartable for Kv {
 
     async fn compact(&self) -> Result<()> {
         let leader = self.leader().await?.id;
-        self.observer.client().snapshot(leader, Duration::from_secs(60)).await?;
+        self.observer.client().snapshot(leader, Duration::from_mins(1)).await?;
         Ok(())
     }
 }

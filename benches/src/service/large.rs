@@ -193,7 +193,7 @@ impl Nodes {
             command.args(["--id", &id(node).0.to_string(), "--data"]).arg(data).args(flags(node));
         })?;
         let options = ConnectOptions::new(&list.parse::<Cluster>()?);
-        let client = options.deadline(Duration::from_secs(120)).connect::<Accounts>();
+        let client = options.deadline(Duration::from_mins(2)).connect::<Accounts>();
         servers.watch(async { Ok(client.query(&()).await?) }).await?;
         Ok(Nodes { servers, session: client.session() })
     }

@@ -1,10 +1,9 @@
 //! The other implementations. raft-rs and OmniPaxos are cores without I/O: `lockstep` runs them in
-//! one thread, and `driven` runs them on tokio.
+//! one thread.
 
 #![allow(clippy::cast_possible_truncation, reason = "positions in a log in memory fit in usize")]
 #![allow(clippy::duplicate_mod, reason = "both versions of openraft compile `openraft_common.rs`")]
 
-mod driven;
 mod etcd;
 mod lockstep;
 mod omnipaxos;
@@ -17,7 +16,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::Result;
 use bytes::Bytes;
 
-pub(super) use self::driven::Driven;
 pub(super) use self::etcd::Etcd;
 pub(super) use self::lockstep::Lockstep;
 pub(super) use self::omnipaxos::Omnipaxos;
@@ -28,24 +26,20 @@ use super::contestant::Settings;
 use crate::Counter;
 
 /// A core without I/O, together with its log and its state machine.
-pub(crate) trait Node: Sized + Send + 'static {
-    type Message: Send;
-    type Log: Default;
+pub(crate) trait Node: Sized {
+    type Message;
     const TICK_MILLIS: u16;
 
-    fn committed_log(commands: impl Iterator<Item = Bytes>) -> Result<Self::Log>;
     /// Creates a node. It may hold commands back until it has `batch` of them.
-    fn new(node: usize, settings: Settings, batch: usize, log: Self::Log) -> Result<Self>;
+    fn new(node: usize, settings: Settings, batch: usize) -> Result<Self>;
     fn recipient(message: &Self::Message) -> usize;
     fn leads(&self) -> bool;
     fn counter(&self) -> Counter;
     fn tick(&mut self);
     fn receive(&mut self, message: Self::Message);
-    /// Returns the log index of the first command.
-    fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<u64>;
-    /// Does the node's pending work: stores, sends, applies and compacts. `respond` gets the index
-    /// and the response of each command.
-    fn drain(&mut self, send: impl FnMut(Self::Message), respond: impl FnMut(u64, u64));
+    fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<()>;
+    /// Does the node's pending work: stores, sends, applies and compacts.
+    fn drain(&mut self, send: impl FnMut(Self::Message));
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -15,7 +15,7 @@ use super::load::Load;
 use super::process::{Servers, free_addresses};
 
 /// The time limit of a request. It is long, so that a slow answer counts as latency and not as a failure.
-const WAIT: Duration = Duration::from_secs(60);
+const WAIT: Duration = Duration::from_mins(1);
 
 /// A table of texts. `benches/hiqlite` has the same one.
 struct Rows;

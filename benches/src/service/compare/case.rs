@@ -108,11 +108,9 @@ pub(super) enum Contestant {
     ThisHost,
     /// Hosts with machines that may block, in `groups`
     ThisHostBlocking,
-    /// raft-rs 0.7 with raft-engine 0.4 and a minimal driver, in `groups`
-    RaftEngine,
-    /// Version 0.7 with a minimal driver, from `core` to `election`
+    /// Version 0.7, in `core` and `instructions`
     RaftRs,
-    /// Version 0.2 with the same driver, from `core` to `election`
+    /// Version 0.2, in `core` and `instructions`
     Omnipaxos,
     /// From `runtime` to `election`
     #[value(name = "openraft-0.9")]
@@ -199,7 +197,7 @@ pub(super) struct Unit {
 
 /// Returns the name of `value` on the command line.
 pub(super) fn name(value: impl ValueEnum) -> String {
-    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    value.to_possible_value().map_or_default(|value| value.get_name().to_owned())
 }
 
 impl Scenario {
@@ -243,9 +241,8 @@ impl Scenario {
         use Contestant::*;
         match self {
             Self::Core | Self::Instructions => &[This, RaftRs, Omnipaxos],
-            Self::Runtime => &[This, Openraft09, ThisBlocking, RaftRs, Omnipaxos, Openraft010],
-            Self::OrderedRuntime => &[This, Openraft09, ThisBlocking, Openraft010],
-            Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
+            Self::Runtime | Self::OrderedRuntime => &[This, Openraft09, ThisBlocking, Openraft010],
+            Self::Restart | Self::Election => &[This, Openraft09, Openraft010],
             Self::ElectionClosed => &[This],
             Self::Durable => &[
                 This,
@@ -273,7 +270,7 @@ impl Scenario {
             | Self::LongLink
             | Self::OpenLoop => &[This, ThisManual, Etcd],
             Self::SqlInserts => &[ThisSqlite, Hiqlite],
-            Self::Groups => &[ThisHost, RaftEngine, ThisHostBlocking],
+            Self::Groups => &[ThisHost, ThisHostBlocking],
         }
     }
 

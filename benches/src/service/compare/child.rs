@@ -1,6 +1,7 @@
 //! Runs each measurement in a new process, so that no contestant inherits the heap or the threads
 //! of another.
 
+use std::mem::DropGuard;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(super) async fn measure(
         case.payload_bytes.to_string(),
         window.as_secs_f64().to_string(),
     ];
-    let limit = Duration::from_secs(120) + 30 * window;
+    let limit = Duration::from_mins(2) + 30 * window;
     if case.scenario != Scenario::Instructions {
         let output = run(Command::new(program).args(arguments).args(server), limit).await?;
         let figures: Vec<Option<f64>> = serde_json::from_slice(&output.stdout)?;
@@ -56,25 +57,21 @@ async fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     command.env("RUST_LIB_BACKTRACE", "0");
     let child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let mut group = KillOnDrop(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
+    let group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+    let group = DropGuard::new(group, kill);
     let output = tokio::time::timeout(limit, child.wait_with_output()).await;
     let output = output.context(format!("no result after {} s", limit.as_secs()))??;
     let log = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}\n{}", output.status, log.trim());
-    group.0 = None;
+    DropGuard::dismiss(group);
     Ok(output)
 }
 
-/// Kills the process group of a child when dropped, because the child may have left servers
-/// running.
-struct KillOnDrop(Option<Pid>);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        if self.0.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()) {
-            // Wait before the temporary directory is removed, because a killed server may still complete a
-            // system call that creates a file there.
-            std::thread::sleep(Duration::from_millis(100));
-        }
+/// Kills the process group of a child that has failed, because the child may have left servers running.
+fn kill(group: Option<Pid>) {
+    if group.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()) {
+        // Wait before the temporary directory is removed, because a killed server may still complete a
+        // system call that creates a file there.
+        std::thread::sleep(Duration::from_millis(100));
     }
 }

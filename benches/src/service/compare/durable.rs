@@ -18,7 +18,7 @@ use crate::service::load::{KEYS, Load, Sequence, Tally, Values, key, open_loop, 
 use crate::service::peers::Etcd;
 use crate::service::process::{allow_open_files, device_written_bytes};
 use crate::service::sql::{Sql, hiqlite};
-use crate::service::{manual, raft_engine, system_calls};
+use crate::service::{manual, system_calls};
 use crate::statistics::{median, percentile};
 
 /// With large values, a scenario uses fewer keys, so that all values together have at most this size.
@@ -70,9 +70,6 @@ pub(super) async fn measure(
     match contestant {
         Contestant::ThisHost if has_groups => on(Kind::Host).await,
         Contestant::ThisHostBlocking if has_groups => on(Kind::BlockingHost).await,
-        Contestant::RaftEngine if has_groups => {
-            raft_engine::writes(program, groups, bytes, 2 * window).await
-        }
         Contestant::This if case.scenario.is_catch_up() => {
             catch_up::rate(Kv::start_with(program, setup).await?, case).await
         }
@@ -118,7 +115,6 @@ pub(super) async fn measure(
         Contestant::ThisBlocking
         | Contestant::ThisHost
         | Contestant::ThisHostBlocking
-        | Contestant::RaftEngine
         | Contestant::ThisSqlite
         | Contestant::Hiqlite
         | Contestant::RaftRs

@@ -18,7 +18,7 @@ use crate::service::contestant::{
 };
 use crate::service::load::{Load, Sequence, payload};
 #[cfg(feature = "peers")]
-use crate::service::peers::{Driven, Lockstep, Omnipaxos, Openraft09, Openraft010, RaftRs};
+use crate::service::peers::{Lockstep, Omnipaxos, Openraft09, Openraft010, RaftRs};
 use crate::service::process::{block_on, cpu_seconds, parse_seconds};
 use crate::service::replicas::Replicas;
 use crate::statistics::median;
@@ -70,11 +70,7 @@ impl Measurement {
             #[cfg(feature = "peers")]
             (Contestant::RaftRs, Core | Instructions) => self.cores::<Lockstep<RaftRs>>(),
             #[cfg(feature = "peers")]
-            (Contestant::RaftRs, _) => self.cluster::<Driven<RaftRs>>(),
-            #[cfg(feature = "peers")]
             (Contestant::Omnipaxos, Core | Instructions) => self.cores::<Lockstep<Omnipaxos>>(),
-            #[cfg(feature = "peers")]
-            (Contestant::Omnipaxos, _) => self.cluster::<Driven<Omnipaxos>>(),
             #[cfg(feature = "peers")]
             (Contestant::Openraft09, _) => self.cluster::<Openraft09>(),
             #[cfg(feature = "peers")]

@@ -99,9 +99,8 @@ impl Comparison {
         let mut rows = Vec::new();
         for figures in &self.figures {
             let range = interval(&figures.rounds)
-                .map(|(low, high)| format!("{} to {}", rounded(low), rounded(high)));
-            let mut own =
-                [figures.name.clone(), rounded(median(&figures.rounds)), range.unwrap_or_default()];
+                .map_or_default(|(low, high)| format!("{} to {}", rounded(low), rounded(high)));
+            let mut own = [figures.name.clone(), rounded(median(&figures.rounds)), range];
             let mut ratios: Vec<_> = (self.ratios(figures).into_iter())
                 .map(|(rival, ratio)| {
                     [rival.name.clone(), ratio.to_string(), ratio.verdict().unwrap_or("").into()]

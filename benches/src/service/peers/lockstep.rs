@@ -9,7 +9,7 @@ use crate::service::contestant::{Cores, Settings};
 use crate::service::load::PAYLOAD_BYTES;
 
 pub(crate) struct Lockstep<N: Node> {
-    pub(super) nodes: Vec<N>,
+    nodes: Vec<N>,
     leader: usize,
     /// For each node, whether it has had an input since it was last drained.
     has_input: [bool; 3],
@@ -18,8 +18,8 @@ pub(crate) struct Lockstep<N: Node> {
 
 impl<N: Node> Lockstep<N> {
     /// Elects a leader in simulated time.
-    pub(super) fn elected(settings: Settings, batch: usize) -> Result<Self> {
-        let nodes = (0..3).map(|node| N::new(node, settings, batch, N::Log::default()));
+    fn elected(settings: Settings, batch: usize) -> Result<Self> {
+        let nodes = (0..3).map(|node| N::new(node, settings, batch));
         let nodes = nodes.collect::<Result<_>>()?;
         let mut cores = Lockstep { nodes, leader: 0, has_input: [true; 3], in_flight: Vec::new() };
         for _attempt in 0..10 {
@@ -39,7 +39,7 @@ impl<N: Node> Lockstep<N> {
         while self.has_input != [false; 3] {
             for (node, has_input) in self.nodes.iter_mut().zip(&mut self.has_input) {
                 if std::mem::take(has_input) {
-                    node.drain(|message| self.in_flight.push(message), |_, _| ());
+                    node.drain(|message| self.in_flight.push(message));
                 }
             }
             for message in self.in_flight.drain(..) {

@@ -2,10 +2,9 @@
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
-use omnipaxos::ballot_leader_election::Ballot;
 use omnipaxos::messages::Message;
 use omnipaxos::messages::sequence_paxos::PaxosMsg;
-use omnipaxos::storage::{Entry, NoSnapshot, Storage};
+use omnipaxos::storage::{Entry, NoSnapshot};
 use omnipaxos::util::LogEntry;
 use omnipaxos::{ClusterConfig, OmniPaxos, ServerConfig};
 use omnipaxos_storage::memory_storage::MemoryStorage;
@@ -31,13 +30,13 @@ pub(crate) struct Omnipaxos {
 }
 
 impl Omnipaxos {
-    fn apply(&mut self, mut respond: impl FnMut(u64, u64)) {
+    fn apply(&mut self) {
         let Some(decided) = self.core.read_decided_suffix(self.counter.commands as usize) else {
             return;
         };
         for entry in decided {
             if let LogEntry::Decided(Command(command)) = entry {
-                respond(self.counter.commands, self.counter.count(&command));
+                self.counter.count(&command);
             }
         }
     }
@@ -45,22 +44,9 @@ impl Omnipaxos {
 
 impl Node for Omnipaxos {
     type Message = Message<Command>;
-    type Log = MemoryStorage<Command>;
     const TICK_MILLIS: u16 = 10;
 
-    fn committed_log(commands: impl Iterator<Item = Bytes>) -> Result<Self::Log> {
-        let mut log = MemoryStorage::default();
-        let entries = Vec::from_iter(commands.map(Command));
-        let ballot = Ballot { config_id: 1, n: 1, priority: 0, pid: 2 };
-        log.set_promise(ballot)
-            .and(log.set_accepted_round(ballot))
-            .and(log.set_decided_idx(entries.len()))
-            .and(log.append_entries(entries))
-            .map_err(|error| anyhow!("{error}"))?;
-        Ok(log)
-    }
-
-    fn new(node: usize, settings: Settings, batch: usize, log: Self::Log) -> Result<Self> {
+    fn new(node: usize, settings: Settings, batch: usize) -> Result<Self> {
         let server = ServerConfig {
             pid: id_of(node),
             election_tick_timeout: (settings.election_millis / Self::TICK_MILLIS).into(),
@@ -72,7 +58,7 @@ impl Node for Omnipaxos {
         let cluster =
             ClusterConfig { configuration_id: 1, nodes: vec![1, 2, 3], flexible_quorum: None };
         Ok(Omnipaxos {
-            core: cluster.build_for_server(server, log)?,
+            core: cluster.build_for_server(server, MemoryStorage::default())?,
             counter: Counter::default(),
             log_entries_max: settings.log_entries_max as usize,
             outbox: Vec::new(),
@@ -101,23 +87,22 @@ impl Node for Omnipaxos {
         if let Message::SequencePaxos(paxos) = &message
             && matches!(paxos.msg, PaxosMsg::Compaction(_))
         {
-            self.apply(|_, _| ());
+            self.apply();
         }
         self.core.handle_incoming(message);
     }
 
-    fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<u64> {
-        let first = self.core.get_accepted_idx() as u64;
+    fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<()> {
         for command in commands {
             self.core.append(Command(command)).map_err(|error| anyhow!("{error:?}"))?;
         }
-        Ok(first)
+        Ok(())
     }
 
-    fn drain(&mut self, send: impl FnMut(Self::Message), respond: impl FnMut(u64, u64)) {
+    fn drain(&mut self, send: impl FnMut(Self::Message)) {
         self.core.take_outgoing_messages(&mut self.outbox);
         self.outbox.drain(..).for_each(send);
-        self.apply(respond);
+        self.apply();
         let applied = self.counter.commands as usize;
         if applied >= self.core.get_compacted_idx() + self.log_entries_max && self.leads() {
             // This fails while a follower lags. The next call tries again.

@@ -5,7 +5,7 @@ mod log;
 use anyhow::Result;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, Message, MessageType};
-use raft::{Config, RawNode, StateRole, Storage};
+use raft::{Config, RawNode, StateRole};
 
 use self::log::Log;
 use super::Node;
@@ -20,10 +20,10 @@ pub(crate) struct RaftRs {
 }
 
 impl RaftRs {
-    fn apply(&mut self, entries: Vec<Entry>, respond: &mut impl FnMut(u64, u64)) {
+    fn apply(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             if !entry.data.is_empty() {
-                respond(entry.index, self.counter.count(&entry.data));
+                self.counter.count(&entry.data);
             }
         }
     }
@@ -41,18 +41,9 @@ impl RaftRs {
 
 impl Node for RaftRs {
     type Message = Message;
-    type Log = Log;
     const TICK_MILLIS: u16 = 15;
 
-    fn committed_log(commands: impl Iterator<Item = Bytes>) -> Result<Log> {
-        let mut log = Log::default();
-        let entry = |(data, index)| Entry { term: 1, index, data, ..Entry::default() };
-        log.entries.extend(commands.zip(1..).map(entry));
-        (log.hard_state.term, log.hard_state.commit) = (1, log.last_index()?);
-        Ok(log)
-    }
-
-    fn new(node: usize, settings: Settings, _: usize, log: Log) -> Result<RaftRs> {
+    fn new(node: usize, settings: Settings, _: usize) -> Result<RaftRs> {
         let config = Config {
             heartbeat_tick: (settings.heartbeat_millis / Self::TICK_MILLIS).into(),
             election_tick: (settings.election_millis / Self::TICK_MILLIS).into(),
@@ -64,7 +55,8 @@ impl Node for RaftRs {
             max_committed_size_per_ready: 16 << 20,
             ..Config::new(id_of(node))
         };
-        let core = RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!()))?;
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let core = RawNode::new(&config, Log::default(), &logger)?;
         Ok(RaftRs { core, counter: Counter::default(), log_entries_max: settings.log_entries_max })
     }
 
@@ -91,27 +83,26 @@ impl Node for RaftRs {
 
     /// Proposes the whole batch in one message, which is faster than calling `RawNode::propose` for each
     /// command.
-    fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<u64> {
-        let first = self.core.raft.raft_log.last_index() + 1;
+    fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<()> {
         self.core.step(Message {
             msg_type: MessageType::MsgPropose,
             from: self.core.raft.id,
             entries: commands.map(|data| Entry { data, ..Entry::default() }).collect(),
             ..Message::default()
         })?;
-        Ok(first)
+        Ok(())
     }
 
-    fn drain(&mut self, mut send: impl FnMut(Message), mut respond: impl FnMut(u64, u64)) {
+    fn drain(&mut self, mut send: impl FnMut(Message)) {
         while self.core.has_ready() {
             let mut ready = self.core.ready();
             ready.take_messages().into_iter().for_each(&mut send);
-            self.apply(ready.take_committed_entries(), &mut respond);
+            self.apply(ready.take_committed_entries());
             self.core.mut_store().save(ready.take_entries(), ready.hs());
             ready.take_persisted_messages().into_iter().for_each(&mut send);
             let mut rest = self.core.advance(ready);
             rest.take_messages().into_iter().for_each(&mut send);
-            self.apply(rest.take_committed_entries(), &mut respond);
+            self.apply(rest.take_committed_entries());
             self.core.advance_apply();
         }
         if self.core.store().entries.len() as u64 > self.log_entries_max {

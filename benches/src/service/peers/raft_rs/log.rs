@@ -1,4 +1,4 @@
-//! An in-memory log for raft-rs. The program in `benches/raft-engine` includes this file too.
+//! An in-memory log for raft-rs.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 /// Replaces the `MemStorage` of raft-rs, whose locks and copies would slow that library down.
 pub(crate) struct Log {
-    pub(super) hard_state: HardState,
+    hard_state: HardState,
     /// The log index of `entries[0]`.
     offset: u64,
     /// The entries. The first one counts as compacted, and is kept only for its term.
