@@ -25,6 +25,7 @@ use raft_rsm::storage::{
 };
 use raft_rsm::{
     Cluster, Context, Identity, Runtime, ServeOptions, SnapshotView, StateMachine, block_on,
+    decode_row, encode_row,
 };
 use serde::{Deserialize, Serialize};
 
@@ -108,7 +109,7 @@ impl Tail {
     }
 
     fn append_record(&mut self, value: &impl Serialize) -> io::Result<()> {
-        let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
+        let body = encode_row(value).map_err(io::Error::other)?;
         self.append(&[header(self.end, body.len() as u64, crc32fast::hash(&body)), body].concat())
     }
 }
@@ -128,7 +129,7 @@ fn read_start(file: &dyn File, bytes_max: u64) -> io::Result<Vec<u8>> {
 }
 
 fn decode<T: for<'de> Deserialize<'de>>(body: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(body).map_err(io::Error::other)
+    decode_row(body).map_err(io::Error::other)
 }
 
 fn damaged(name: &str) -> io::Error {
