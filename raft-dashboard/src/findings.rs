@@ -242,7 +242,7 @@ impl<'e> Evidence<'e> {
 /// operation, which is misleading in a line about one node. So only the inner reason is returned.
 #[must_use]
 pub fn reason(error: &ClientError) -> String {
-    if let ClientError::Unavailable { reason } = error {
+    if let ClientError::Unavailable { reason, .. } = error {
         return reason.clone();
     }
     error.to_string()

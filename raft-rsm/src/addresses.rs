@@ -45,10 +45,18 @@ pub struct Addresses {
 
 /// A text that does not describe [`Addresses`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}: {problem}; expected HOST:PORT,HOST:PORT,... or ID=HOST:PORT,ID=HOST:PORT,...", Quoted(.part))]
+#[error("{}; expected HOST:PORT,HOST:PORT,... or ID=HOST:PORT,ID=HOST:PORT,...", self.problem())]
 pub struct ParseAddressesError {
     part: String,
     problem: &'static str,
+}
+
+impl ParseAddressesError {
+    /// Says which part of the text is wrong, and why. Unlike the whole message, it does not describe the syntax.
+    #[must_use]
+    pub fn problem(&self) -> String {
+        format!("{}: {}", Quoted(&self.part), self.problem)
+    }
 }
 
 impl Addresses {

@@ -9,16 +9,20 @@
 //! | [`image`] | the header of a snapshot image |
 //! | [`packet`] | the packets that nodes send each other |
 //! | [`packet_codec`] | the bytes of these packets |
+//! | [`peer_message`] | the messages between nodes that are not part of Raft |
+//! | [`host_message`] | the messages between hosts |
 //! | [`protocol`] | the clients' requests and the nodes' answers |
 //! | [`refusal`] | the error texts that affect behaviour, and the functions that classify them |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
 pub(crate) mod configuration_codec;
 pub(crate) mod entry_codec;
+pub(crate) mod host_message;
 pub(crate) mod image;
 pub(crate) mod packet;
 pub(crate) mod packet_codec;
 pub(crate) mod payload;
+pub(crate) mod peer_message;
 pub(crate) mod protocol;
 pub(crate) mod refusal;
 #[cfg(test)]

@@ -1,10 +1,13 @@
 //! The errors of a replica. Each variant says whether the operation may still take effect.
 
+mod cause;
 mod storage;
 
 use raft_core::{Configuration, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 
+pub use self::cause::Cause;
+pub(crate) use self::cause::Reason;
 pub use self::storage::StorageError;
 pub(crate) use self::storage::is_full;
 use crate::quoted::escaped;
@@ -78,8 +81,7 @@ pub enum ProposeError {
     #[error("the session has too many unanswered commands")]
     SessionBusy,
     /// *Not by this transmission*: an earlier transmission took effect, but its response is not
-    /// kept. Or the client has reported that it no longer waits for this command
-    /// ([`crate::SessionRequest::answered_below`]).
+    /// kept. Or the client has reported that it no longer waits for this command.
     #[error("an earlier transmission took effect or was given up, and its response is not kept")]
     ResponseForgotten,
     /// *Definitely not*: a different command was already sent with the same name (idempotency key).
@@ -407,6 +409,11 @@ pub enum SnapshotError {
     )]
     Refused,
 }
+
+/// A value cannot be serialized, or bytes cannot be read as a value of the wanted type.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CodecError(pub(crate) postcard::Error);
 
 /// The reason why a node could not start. After this error, no part of the node is running.
 #[derive(Debug, thiserror::Error)]

@@ -52,6 +52,7 @@ pub use self::probe::Probe;
 pub use self::status::HostStatus;
 #[doc(hidden)]
 pub use self::status::details::{Concern, Details};
+use crate::error::Cause;
 pub use crate::identity::{GroupId, GroupLabel};
 use crate::runtime::random::hash;
 use crate::{ClientOptions, Quoted, Raft, StateMachine};
@@ -231,10 +232,21 @@ pub enum GroupError {
     Refused(String),
     /// A host or the leader is not available, or another operation has interfered. Try again.
     #[error("{0}")]
-    Unavailable(String),
+    Unavailable(String, #[serde(skip)] Cause),
 }
 
 impl GroupError {
+    /// Returns why a host is not available. Any other error gives [`Cause::Other`].
+    #[must_use]
+    pub fn cause(&self) -> Cause {
+        let GroupError::Unavailable(_, cause) = self else { return Cause::Other };
+        *cause
+    }
+
+    fn unavailable(text: String) -> GroupError {
+        GroupError::Unavailable(text, Cause::Other)
+    }
+
     fn same_id(id: GroupId) -> GroupError {
         GroupError::Refused(format!(
             "two groups have the id {id}; back up both, restore them under new ids, and destroy this id"

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::client::OwnNode;
 use crate::deduplication::SessionId;
+use crate::error::Cause;
 use crate::replica::forwarder::close_later;
 use crate::replica::loopback::Loopback;
 use crate::{Client, ClientError, ClientOptions, Forwarding, Session, StateMachine};
@@ -67,7 +68,7 @@ impl OwnNode for Loopback {
         // The cluster may add a removed node again, but a witness keeps its role.
         Some(match self.handle().is_witness {
             true => ClientError::NotAdmitted { reason },
-            false => ClientError::Unavailable { reason },
+            false => Cause::Other.because(reason).unavailable(),
         })
     }
 }

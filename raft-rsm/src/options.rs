@@ -168,8 +168,8 @@ pub struct Options {
     /// The cluster puts a version in force as soon as all members offer it. After that, no member can return
     /// to an earlier program, and any node that offers a lower version will stop. To be able to roll an
     /// upgrade back, set this option to the old version on at least one node that runs the new program.
-    /// A value of 0 counts as 1. Each value but the default also holds back a new
-    /// [version of the library](crate::Status::library_version).
+    /// A value of 0 counts as 1. Each value but the default also holds back any
+    /// [version of the library](crate::Status::library_version) that the previous release lacks.
     pub version_max: u32,
     /// How long a session stays open after its last command, in log time
     /// ([`crate::Context::time`]). Default: 1 hour. A session that has never had a command expires

@@ -48,8 +48,9 @@ pub use self::tcp::{TcpConnector, TcpTransport};
 pub use self::tcp::{TokioConnector, TokioTransport};
 #[cfg(feature = "tls")]
 pub use self::tls::{Certificate, Tls, TlsError};
-pub use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
-use crate::codec::refusal::{NOT_IMPLEMENTED, Symptom};
+pub use crate::codec::packet::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::codec::refusal::{BUSY, DENIED, NOT_IMPLEMENTED, NotSent, is_without_data};
+use crate::error::Cause;
 use crate::identity::GroupId;
 use crate::quoted::escaped;
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
@@ -487,9 +488,25 @@ pub struct IdentifyError {
 }
 
 impl IdentifyError {
+    /// Returns why the node has not answered.
+    #[must_use]
+    pub fn cause(&self) -> Cause {
+        self.kind().cause()
+    }
+
+    /// Returns whether `node` runs at the address, and has refused the connection because it has no data yet.
+    #[must_use]
+    pub fn is_from_empty(&self, node: NodeId) -> bool {
+        is_without_data(node, &self.reason)
+    }
+
+    pub(crate) fn kind(&self) -> NotSent {
+        NotSent::of(&self.reason)
+    }
+
     /// Returns whether this is the error of the default [`Connector::identify`].
     pub(crate) fn is_not_implemented(&self) -> bool {
-        Symptom::DialsNoAddresses.is_in(&self.reason)
+        self.kind() == NotSent::NotImplemented
     }
 }
 
@@ -500,7 +517,7 @@ pub enum CallError {
     /// The request was not sent. It has no effect, now or later.
     #[error(
         "{} {to}: {}",
-        if Symptom::TlsRefusal.is_in(reason) { "node" } else { "cannot reach node" },
+        if self.cause() == Cause::TlsRefusal { "node" } else { "cannot reach node" },
         escaped(reason)
     )]
     NotSent {
@@ -517,4 +534,29 @@ pub enum CallError {
         /// Why there is no answer.
         reason: String,
     },
+}
+
+impl CallError {
+    /// Creates the error for a request that was not sent because `to` accepts no further connection. The client
+    /// tries other nodes, and its error [is busy](crate::ClientError::is_busy).
+    #[must_use]
+    pub fn busy(to: NodeId, reason: &str) -> CallError {
+        CallError::NotSent { to, reason: format!("{BUSY}{reason}") }
+    }
+
+    /// Creates the error for a request that was not sent because one side refuses the other's credentials. If most
+    /// nodes do so for three seconds, the client gives up with a [refusal](crate::ClientError::is_tls_refusal).
+    #[must_use]
+    pub fn denied(to: NodeId, reason: &str) -> CallError {
+        CallError::NotSent { to, reason: format!("{DENIED}{reason}") }
+    }
+
+    /// Returns why the call has no answer.
+    #[must_use]
+    pub fn cause(&self) -> Cause {
+        match self {
+            CallError::NotSent { reason, .. } => NotSent::of(reason).cause(),
+            CallError::MaybeSent { .. } => Cause::Unreachable,
+        }
+    }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use raft_rsm::host::GroupError;
-use raft_rsm::{Advice, ClientError, Symptom};
+use raft_rsm::{Cause, ClientError};
 use serde_json::{Value, json};
 
 use crate::node::starting::StartArgs;
@@ -40,9 +40,11 @@ impl Failure {
     }
 
     /// Like [`Failure::environment`], with the causes of the error in the message.
-    pub(crate) fn caused(error: impl std::error::Error) -> Failure {
-        let text = raft_rsm::with_causes(&error);
-        Failure::environment(StartArgs::default().reword(&text))
+    pub(crate) fn caused(error: impl std::error::Error + 'static) -> Failure {
+        Failure::environment(match <dyn std::error::Error>::downcast_ref(&error) {
+            Some(error) => StartArgs::default().describe(error),
+            None => raft_rsm::with_causes(&error),
+        })
     }
 
     /// Begins the message with `done`, which says what the command had done before it failed.
@@ -59,7 +61,7 @@ impl Failure {
 
     /// Prints the error on stderr, and returns its exit code.
     pub fn report(self) -> ExitCode {
-        tell_error(&with_hint(&self.message));
+        tell_error(&self.message);
         finish();
         self.exit_code()
     }
@@ -77,33 +79,8 @@ impl Failure {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        json!({ "error": with_hint(&self.message), "exit": self.code() })
+        json!({ "error": self.message, "exit": self.code() })
     }
-}
-
-/// Command-line advice for each symptom. The advice is appended to an error message that shows the symptom.
-const HINTS: [(Symptom, &str); 5] = [
-    (
-        Symptom::RequiresTls,
-        "; set --tls or RAFT_TLS to the key file, or to the folder of a certificate",
-    ),
-    (Symptom::OtherProtocol, "; is this the HTTP port? Use the port of Raft"),
-    (Symptom::ManyGroups, "; hosts have the commands `hosts`, `group` and `drain` of raftctl"),
-    (Symptom::SingleNode, "; for single nodes, use `raftctl status`"),
-    (Symptom::DataOfSingleNode, "; see `raftctl group restore --help`"),
-];
-
-/// Adds command-line advice to an error message from `raft-rsm`. That library cannot give the advice itself,
-/// because it does not know this program's options.
-pub(crate) fn with_hint(message: &str) -> String {
-    let shortened = Advice::ConnectToGroups.replace_in(message, "");
-    let mut text = Advice::GroupsMax.replace_in(&shortened, "--groups-max");
-    for (symptom, hint) in HINTS {
-        if symptom.is_in(message) {
-            text.push_str(hint);
-        }
-    }
-    text
 }
 
 /// If the cluster has refused the request, the error becomes [`Failure::refused`]. Any other error becomes
@@ -113,7 +90,7 @@ impl From<ClientError> for Failure {
         let is_refused = matches!(
             error,
             ClientError::NotAdmitted { .. } | ClientError::TooLarge { .. } | ClientError::NameTaken
-        );
+        ) || matches!(error.cause(), Cause::ManyGroups | Cause::InDatabase);
         if is_refused { Failure::refused(error) } else { Failure::environment(error) }
     }
 }
@@ -121,7 +98,7 @@ impl From<ClientError> for Failure {
 /// [`GroupError::Unavailable`] becomes [`Failure::environment`], and any other error [`Failure::refused`].
 impl From<GroupError> for Failure {
     fn from(error: GroupError) -> Failure {
-        let is_temporary = matches!(error, GroupError::Unavailable(_));
+        let is_temporary = matches!(error, GroupError::Unavailable(..));
         if is_temporary { Failure::environment(error) } else { Failure::refused(error) }
     }
 }
@@ -137,14 +114,6 @@ impl std::error::Error for Failure {}
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn answer_of_another_protocol_gets_a_hint() {
-        assert!(
-            with_hint("a:1: the data does not start with a frame header").contains("HTTP port")
-        );
-        assert_eq!(with_hint("no key"), "no key");
-    }
 
     #[test]
     fn failure_message_stays_on_one_line() {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 const ITEMS: u8 = 7;
 
 /// The first version of the library that ignores the order of a hash table.
-pub(crate) const IGNORED_SINCE: u32 = 4;
+const IGNORED_SINCE: u32 = 4;
 
 /// A map and a set. All values have the same items, and only their order differs. Under earlier versions of the library
 /// both are sorted lists with the same bytes, because no working program had hash tables there.

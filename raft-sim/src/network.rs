@@ -38,7 +38,6 @@ use self::calls::{Call, ClientConnector};
 pub use self::conditions::{Conditions, Delay, Passage};
 pub use self::counters::NetworkCounters;
 pub(crate) use self::describe::describe;
-pub(crate) use self::describe::{is_state_checksum, reported_full_disk};
 pub use self::lies::Lie;
 use self::links::{Cause, Link};
 use self::packets::NodeTransport;

@@ -17,8 +17,6 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
-use raft_rsm::Rules;
-
 use crate::image::read_array;
 use crate::migrations::checksum;
 use crate::{SqlMachine, private_file};
@@ -30,9 +28,6 @@ const HARMLESS: &str = "-- harmless edit:";
 
 /// The first byte of an image that begins with the checksums: see `image.rs`.
 const FORMAT: u8 = 3;
-
-/// From this version of the library on, all members can read [`FORMAT`].
-const LIBRARY_WITH_CHECKSUMS: u32 = 4;
 
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -114,9 +109,6 @@ pub(crate) fn check_folder<M: SqlMachine>(folder: &Path, version: u32) -> Result
 
 /// Returns the bytes with which the image of a database at `version` begins.
 pub(crate) fn image_prefix<M: SqlMachine>(version: u32) -> Vec<u8> {
-    if Rules::current().library < LIBRARY_WITH_CHECKSUMS {
-        return Vec::new();
-    }
     let count = version.min(u32::try_from(M::MIGRATIONS.len()).unwrap_or(u32::MAX));
     let numbers = [count].into_iter().chain(checksums::<M>().into_iter().take(count as usize));
     [FORMAT].into_iter().chain(numbers.flat_map(u32::to_le_bytes)).collect()

@@ -28,11 +28,10 @@ async fn exported(clerk: &Clerk) -> Vec<u8> {
 }
 
 fn play<F: Future<Output = ()> + Send + 'static>(
-    version_max: u32,
     scenario: impl FnOnce(Cluster<Store>, Clerk) -> F,
 ) {
     let run = Simulation::new(0).nodes(1).machine(Store::default).scenario(
-        |node| node.options.version_max = version_max,
+        |_| (),
         |cluster| {
             let clerk = Clerk::new(cluster.client(0, ClientOptions::default()));
             scenario(cluster, clerk)
@@ -52,7 +51,7 @@ async fn moments(cluster: &Cluster<Store>, clerk: &Clerk) -> Vec<Duration> {
 
 #[test]
 fn stopped_import_leaves_one_whole_text() {
-    play(u32::MAX, async |cluster, clerk| {
+    play(async |cluster, clerk| {
         let mut texts = Vec::new();
         for moment in moments(&cluster, &clerk).await {
             import(&clerk, OLD).await.unwrap();
@@ -78,7 +77,7 @@ fn stopped_import_leaves_one_whole_text() {
 
 #[test]
 fn export_during_import_prints_one_whole_text() {
-    play(u32::MAX, async |cluster, clerk| {
+    play(async |cluster, clerk| {
         for moment in moments(&cluster, &clerk).await {
             import(&clerk, OLD).await.unwrap();
             let export = async {
@@ -92,25 +91,22 @@ fn export_during_import_prints_one_whole_text() {
     });
 }
 
-/// A held version of the store also holds the library at version 3.
 #[test]
-fn import_shares_commits_at_each_library_version() {
-    for (version_max, lines_per_commit) in [(u32::MAX, 100), (2, 16)] {
-        play(version_max, async move |cluster, clerk| {
-            import(&clerk, b"").await.unwrap();
-            let begin = cluster.now();
-            clerk.put("key", "value".into(), Version::ABSENT).await.unwrap();
-            let commit = cluster.now() - begin;
-            clerk.delete(MANIFEST_KEY, None).await.unwrap();
+fn import_shares_commits() {
+    play(async |cluster, clerk| {
+        import(&clerk, b"").await.unwrap();
+        let begin = cluster.now();
+        clerk.put("key", "value".into(), Version::ABSENT).await.unwrap();
+        let commit = cluster.now() - begin;
+        clerk.delete(MANIFEST_KEY, None).await.unwrap();
 
-            let text = "line\n".repeat(6_000);
-            let statistics = statistics(&mut text.as_bytes()).unwrap();
-            let window = NonZeroUsize::new(2048).unwrap();
-            let import = Import { clerk: &clerk, statistics, window, progress: &|_| () };
-            let begin = cluster.now();
-            import.run(text.as_bytes()).await.unwrap();
-            let time = cluster.now() - begin;
-            assert!(time < commit * 6_000 / lines_per_commit, "{time:?}, and {commit:?} a commit");
-        });
-    }
+        let text = "line\n".repeat(6_000);
+        let statistics = statistics(&mut text.as_bytes()).unwrap();
+        let window = NonZeroUsize::new(2048).unwrap();
+        let import = Import { clerk: &clerk, statistics, window, progress: &|_| () };
+        let begin = cluster.now();
+        import.run(text.as_bytes()).await.unwrap();
+        let time = cluster.now() - begin;
+        assert!(time < commit * 6_000 / 100, "{time:?}, and {commit:?} a commit");
+    });
 }

@@ -385,5 +385,6 @@ fn reliable_time(ttl: Duration) -> Duration {
 fn abandoned() -> ClientError {
     ClientError::Unavailable {
         reason: "the task that renews the lease ended without a result".to_owned(),
+        cause: raft_rsm::Cause::Other,
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
+use raft_rsm::Cause;
 use raft_rsm::{Client, ClientError, NodeId, Status};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
@@ -76,7 +77,8 @@ impl Peers {
             let is_late = report.asked_at.is_some_and(|at| at.elapsed() > limit);
             if is_late && report.answer.as_ref().is_none_or(Result::is_ok) {
                 let reason = format!("no answer within {limit:.0?}");
-                report.answer = Some(Err(ClientError::Unavailable { reason }));
+                report.answer =
+                    Some(Err(ClientError::Unavailable { reason, cause: Cause::Unreachable }));
             }
             answers.extend(report.answer.clone().map(|answer| (*id, answer)));
         }
@@ -90,8 +92,7 @@ impl Peers {
         for link in links::testable(answers) {
             let start = |works| {
                 let client = self.client.clone();
-                let test =
-                    async move { links::test(&client, link, LINK_WAIT).await.ok().flatten() };
+                let test = async move { links::test(&client, link, LINK_WAIT).await.ok() };
                 LinkTest { running: tokio::spawn(test), works }
             };
             let test = match earlier.remove(&link) {

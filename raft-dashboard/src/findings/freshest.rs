@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_rsm::{Incarnation, Role, Status, Symptom};
+use raft_rsm::{Incarnation, Role, Status};
 
 use super::Answers;
 
@@ -32,7 +32,7 @@ pub(super) fn foundings(statuses: &Answers) -> Vec<Vec<&Status>> {
         let named = status.configuration.members().into_iter().filter_map(|m| m.incarnation);
         let mut known: BTreeSet<_> = named.filter(|named| *named != Incarnation::NOBODY).collect();
         // A node with the wrong program has never taken part, so it knows only itself.
-        let is_barred = status.waits_for.iter().any(|it| Symptom::OtherProgram.is_in(it));
+        let is_barred = status.waits_for_right_program();
         if known.is_empty() || is_barred {
             continue;
         }

@@ -35,24 +35,19 @@ pub fn testable(answers: &Answers) -> Vec<Link> {
     links.map(|(one, other)| [one.id, other.id]).collect()
 }
 
-/// Returns whether the link works, or `None` if both nodes are too old for the test.
+/// Returns whether the link works.
 ///
 /// # Errors
-/// Neither node has given a result, for another reason.
+/// Neither node has given a result.
 pub async fn test(
     client: &Client<()>,
     [one, other]: Link,
     wait: Duration,
-) -> Result<Option<bool>, ClientError> {
-    let mut failure = None;
-    for (node, peer) in [(one, other), (other, one)] {
-        match client.test_link(node, peer, wait).await {
-            Ok(works) => return Ok(Some(works)),
-            Err(ClientError::Refused { .. }) => {}
-            Err(error) => failure = Some(error),
-        }
+) -> Result<bool, ClientError> {
+    match client.test_link(one, other, wait).await {
+        Ok(works) => Ok(works),
+        Err(_) => client.test_link(other, one, wait).await,
     }
-    failure.map_or(Ok(None), Err)
 }
 
 pub(super) fn findings(judge: &Judge<'_>) -> Vec<Finding> {

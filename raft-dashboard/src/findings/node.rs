@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft_rsm::{
-    ClientError, Divergence, Impairment, NodeId, Overload, Status, Symptom, TlsStatus, Trouble,
+    Cause, ClientError, Divergence, Impairment, NodeId, Overload, Status, TlsStatus, Trouble,
 };
 
 use super::{Finding, Judge, Kind, Severity, reason};
@@ -327,7 +327,7 @@ pub(super) fn of_error(error: &ClientError) -> Description {
         (Kind::TlsRefusal, "has no TLS connection", "check its process and the certificates")
     } else if error.is_busy() {
         (Kind::Busy, "has no free connection for clients", "reduce its load, or raise its limits")
-    } else if Symptom::NoData.is_in(&reason) {
+    } else if matches!(error.cause(), Cause::NoData | Cause::OtherProgram) {
         (Kind::NoData, "runs without data", "see docs/starting.md")
     } else {
         (Kind::Unreachable, "does not answer", "check its process, its log and the network")

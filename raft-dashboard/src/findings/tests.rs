@@ -1,5 +1,6 @@
 //! Tests of the rules that involve several nodes. `raft-service` has a test with a case for each [`Kind`].
 
+use raft_rsm::Cause;
 use raft_rsm::raft_core::Member;
 use raft_rsm::{Configuration, Incarnation, Trouble};
 
@@ -26,9 +27,12 @@ fn voters(count: u64) -> Configuration {
     Configuration::new((1..=count).map(NodeId), [])
 }
 
-fn failing(mut answers: Answers, ids: &[u64], reason: &str) -> Answers {
+fn failing(mut answers: Answers, ids: &[u64], cause: Cause) -> Answers {
     for id in ids {
-        answers.insert(NodeId(*id), Err(ClientError::Unavailable { reason: reason.to_owned() }));
+        answers.insert(
+            NodeId(*id),
+            Err(ClientError::Unavailable { reason: "refused".to_owned(), cause }),
+        );
     }
     answers
 }
@@ -43,7 +47,7 @@ fn judged(answers: &Answers) -> Vec<(Kind, Severity)> {
 }
 
 fn worst(members: &Configuration, down: &[u64]) -> (Kind, Severity) {
-    judged(&failing(healthy(members), down, "refused"))[0]
+    judged(&failing(healthy(members), down, Cause::Unreachable))[0]
 }
 
 #[test]
@@ -73,7 +77,7 @@ fn nodes_that_only_the_observer_misses_are_no_outage() {
 
 #[test]
 fn busy_voter_does_not_count_as_failed() {
-    let answers = failing(healthy(&voters(2)), &[2], "node 2 is busy");
+    let answers = failing(healthy(&voters(2)), &[2], Cause::Busy);
     assert_eq!(judged(&answers), [(Kind::Busy, Severity::Unsafe)]);
 }
 
@@ -87,7 +91,7 @@ fn member_that_was_not_asked_does_not_count_as_failed() {
 #[test]
 fn full_disks_are_an_outage_only_if_no_command_can_commit() {
     let is_outage = |down: &[u64], full: &[u64]| {
-        let mut answers = failing(healthy(&voters(3)), down, "refused");
+        let mut answers = failing(healthy(&voters(3)), down, Cause::Unreachable);
         full.iter().for_each(|id| status(&mut answers, *id).disk_full = true);
         judged(&answers).contains(&(Kind::NoRoom, Severity::Outage))
     };
@@ -135,7 +139,7 @@ fn outvoted_voter_is_unsafe_and_a_learner_is_a_warning() {
 
 #[test]
 fn outvoted_voter_that_is_down_is_the_first_finding() {
-    let mut answers = failing(healthy(&voters(3)), &[3], "refused");
+    let mut answers = failing(healthy(&voters(3)), &[3], Cause::Unreachable);
     status(&mut answers, 2).outvoted.push(NodeId(3));
     assert_eq!(judged(&answers)[0], (Kind::Outvoted, Severity::Unsafe));
 }
@@ -162,7 +166,7 @@ fn only_the_outvoted_node_itself_is_unready() {
 #[test]
 fn links_of_running_members_with_a_voter_are_tested() {
     let members = Configuration::new((1..=3).map(NodeId), [4, 5].map(NodeId));
-    let mut answers = failing(healthy(&members), &[3], "refused");
+    let mut answers = failing(healthy(&members), &[3], Cause::Unreachable);
     let tested = |answers: &Answers| {
         Vec::from_iter(links::testable(answers).iter().map(|it| it.map(|id| id.0)))
     };
@@ -197,7 +201,7 @@ fn remedies_know_that_a_witness_has_no_state() {
         (&[2], Kind::NoRoom, "start each full node"),
         (&[2], Kind::DiskFull, "start each full node"),
     ] {
-        let answers = failing(answers.clone(), down, "refused");
+        let answers = failing(answers.clone(), down, Cause::Unreachable);
         let findings = Evidence::new(&answers, SystemTime::UNIX_EPOCH).findings();
         assert!(
             findings.iter().any(|it| it.kind == kind && it.remedy.contains(remedy)),

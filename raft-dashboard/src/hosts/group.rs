@@ -34,9 +34,10 @@ impl Group {
         let errors = answers.into_values().filter_map(Result::err);
         let rank = |it: &_| (*it == GroupError::Destroyed(id), *it != GroupError::Unknown(id));
         Err(match errors.max_by_key(rank) {
-            Some(GroupError::Unavailable(why)) => {
-                GroupError::Unavailable(format!("no host that answers has group {id}: {why}"))
-            }
+            Some(GroupError::Unavailable(why, cause)) => GroupError::Unavailable(
+                format!("no host that answers has group {id}: {why}"),
+                cause,
+            ),
             error => error.unwrap_or(GroupError::Unknown(id)),
         })
     }

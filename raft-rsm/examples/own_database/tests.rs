@@ -59,20 +59,24 @@ fn program_continues_from_the_database_of_a_release() {
     }
 }
 
-/// Release 0.1.6 has run `fill 18`. Its snapshot is a stub, so the node needs both the database and the log.
+/// Each release has run `fill 18`. The snapshot is a stub, so the node needs both the database and the log.
 #[test]
 fn program_continues_from_a_released_stub() {
-    let dir = tempfile::tempdir().unwrap();
-    test_support::released::unpack(include_bytes!("stored/0.1.6.tar.gz"), dir.path());
-    for count in [288, 289] {
-        let raft = block_on(crate::start(dir.path())).unwrap();
-        for number in 0..288 {
-            assert!(
-                block_on(raft.query(number)) == Ok((count, Some("x".repeat(62_500)))),
-                "{number}"
-            );
+    for archive in
+        [&include_bytes!("stored/0.1.6.tar.gz")[..], include_bytes!("stored/0.2.0.tar.gz")]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        test_support::released::unpack(archive, dir.path());
+        for count in [288, 289] {
+            let raft = block_on(crate::start(dir.path())).unwrap();
+            for number in 0..288 {
+                assert!(
+                    block_on(raft.query(number)) == Ok((count, Some("x".repeat(62_500)))),
+                    "{number}"
+                );
+            }
+            assert_eq!(block_on(raft.propose(blob(count))), Ok(count));
+            block_on(raft.shutdown());
         }
-        assert_eq!(block_on(raft.propose(blob(count))), Ok(count));
-        block_on(raft.shutdown());
     }
 }

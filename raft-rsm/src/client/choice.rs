@@ -27,6 +27,7 @@ use super::route::{Route, jitter};
 use super::router::{Router, store_members};
 use super::search::REFUSED_FOR_MAX;
 use crate::codec::protocol;
+use crate::error::Reason;
 use crate::runtime::{within, yield_if_ended};
 use crate::sync::lock;
 use crate::transport::request::{identify, status_of};
@@ -88,8 +89,8 @@ impl Router {
                 lock(&self.cache).last_failure = Some(problem.clone());
                 // Callers wait out `Unavailable`, and a subscription would do so for ever.
                 error = Some(match tally.is_replaced() {
-                    true => ClientError::Refused { reason: problem },
-                    false => ClientError::Unavailable { reason: problem },
+                    true => problem.refused(),
+                    false => problem.unavailable(),
                 });
             }
             refused_since = tally.needs_operator().then(|| refused_since.unwrap_or(now));
@@ -102,7 +103,7 @@ impl Router {
                 break;
             }
         }
-        Err(error.unwrap_or(ClientError::Unavailable { reason: String::new() }))
+        Err(error.unwrap_or(Reason::default().unavailable()))
     }
 
     /// Asks the listed nodes once for their ids and for the members.
@@ -141,15 +142,13 @@ impl Router {
                         break;
                     }
                 }
-                Err(ClientError::Unavailable { reason }) => reasons.push(reason),
-                Err(error) => reasons.push(error.to_string()),
+                Err(ClientError::Unavailable { reason, cause }) => {
+                    reasons.push(cause.because(reason))
+                }
+                Err(error) => reasons.push(error.cause().because(error)),
             }
         }
-        if has_answer {
-            Ok(())
-        } else {
-            Err(ClientError::Unavailable { reason: reasons.join("; ") })
-        }
+        if has_answer { Ok(()) } else { Err(Reason::join(reasons).unavailable()) }
     }
 
     /// Prepares a single call. If the client has no cluster yet, it chooses one in at most one round. Returns
@@ -170,7 +169,7 @@ impl Router {
         let mut seen = self.rounds.ended.load(Ordering::Relaxed);
         match Box::pin(self.shared_round(&mut seen, ends_at)).await {
             Ok(()) => Ok(ends_at.saturating_sub(self.runtime.now())),
-            Err(tally) => Err(ClientError::Unavailable { reason: tally.problem(node) }),
+            Err(tally) => Err(tally.problem(node).unavailable()),
         }
     }
 
@@ -219,7 +218,7 @@ impl Router {
         let Some(chosen) = self.ask(&mut tally, ends_at).await else { return Err(tally) };
         let disagreement = tally.disagreement();
         if let Some(disagreement) = &disagreement {
-            tracing::warn!(%chosen, "{disagreement}");
+            tracing::warn!(%chosen, "{}", disagreement.text);
         }
         self.rounds.has_asked_members.store(false, Ordering::Release);
         self.stay_in(chosen, disagreement);
@@ -233,7 +232,7 @@ impl Router {
         Ok(())
     }
 
-    fn stay_in(&self, chosen: ClusterId, disagreement: Option<String>) {
+    fn stay_in(&self, chosen: ClusterId, disagreement: Option<Reason>) {
         let mut cache = lock(&self.cache);
         cache.must_identify = false;
         cache.last_failure = None;
@@ -334,9 +333,10 @@ impl super::Client<()> {
                 && let Err(tally) = router.shared_round(&mut seen, ends_at).await
                 && (tally.disagreement().is_some() || router.time_until(ends_at).is_zero())
             {
-                return Err(crate::transport::CallError::NotSent {
-                    to,
-                    reason: tally.problem(Some(to)),
+                let Reason { cause, text } = tally.problem(Some(to));
+                return Err(match cause == crate::Cause::Busy {
+                    true => crate::transport::CallError::busy(to, &text),
+                    false => crate::transport::CallError::NotSent { to, reason: text },
                 });
             }
             let answer = router.connector.call(to, request, router.time_until(ends_at)).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raft_core::{LogIndex, NodeId};
 
 use super::route::following;
-use crate::codec::refusal::Symptom;
+use crate::error::{Cause, Reason};
 use crate::status::Status;
 
 /// A client that is in use asks for the current members at this interval. Otherwise, once all of its initial
@@ -52,19 +52,19 @@ pub(super) struct LeaderCache {
     pub(super) must_identify: bool,
     /// If the client last found its addresses in several clusters: a text that lists each address with its
     /// cluster.
-    pub(super) disagreement: Option<String>,
+    pub(super) disagreement: Option<Reason>,
     /// The latest TLS refusal: the refusing node, and the reason. It is cleared when an operation succeeds,
     /// or when that node answers. The node is `None` if the refusal happened while the client was choosing
     /// its cluster. In that case, an answer from any node clears the field.
-    pub(super) tls_refusal: Option<(Option<NodeId>, String)>,
+    pub(super) tls_refusal: Option<(Option<NodeId>, Reason)>,
     /// The result of [`crate::Client::last_failure`].
-    pub(super) last_failure: Option<String>,
+    pub(super) last_failure: Option<Reason>,
 }
 
 impl LeaderCache {
-    pub(super) fn note_if_tls_refusal(&mut self, by: Option<NodeId>, reason: &str) {
-        if Symptom::TlsRefusal.is_in(reason) {
-            self.tls_refusal = Some((by, reason.to_owned()));
+    pub(super) fn note_if_tls_refusal(&mut self, by: Option<NodeId>, reason: &Reason) {
+        if reason.cause == Cause::TlsRefusal {
+            self.tls_refusal = Some((by, reason.clone()));
         }
     }
 

@@ -45,7 +45,8 @@ impl<M: StateMachine> Client<M> {
                 Err(ClientError::Membership(error @ MembershipError::InProgress { .. }))
                     if may_wait && left().saturating_sub(pause) > for_answer =>
                 {
-                    lock(&self.router.cache).last_failure = Some(error.to_string());
+                    lock(&self.router.cache).last_failure =
+                        Some(crate::Cause::Other.because(error));
                 }
                 result => return result,
             }

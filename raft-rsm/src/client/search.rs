@@ -17,6 +17,7 @@ use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following};
 use super::router::{AfterMaybe, Plan};
 use super::{Answered, ClientError, ClientOptions};
+use crate::error::{Cause, Reason};
 
 /// An operation fails without waiting for its deadline if most nodes deny a secure connection for this long,
 /// or if the nodes disagree about their cluster for this long. The time suffices for both sides to read new
@@ -58,11 +59,11 @@ pub(super) struct Search {
     /// The nodes that were unreachable in this round.
     unreachable: BTreeSet<NodeId>,
     /// Why the latest call has failed. This text becomes the error at the deadline.
-    last: String,
+    last: Reason,
     /// The latest reason why a running node has refused the connection.
-    refusal: Option<String>,
+    refusal: Option<Reason>,
     /// The text of the latest `Busy`.
-    busy: Option<String>,
+    busy: Option<Reason>,
     /// Whether a node has answered `Busy` in this round.
     was_busy: bool,
     /// The time at which nodes began to deny secure connections, and the nodes that have done so since.
@@ -85,7 +86,7 @@ impl Search {
             maybe: None,
             incompatible: BTreeMap::new(),
             unreachable: BTreeSet::new(),
-            last: "the deadline is too short".to_owned(),
+            last: Cause::Other.because("the deadline is too short"),
             refusal: None,
             busy: None,
             was_busy: false,
@@ -114,7 +115,7 @@ impl Search {
             (Ok(response), maybe) => Ok(Answered { response, resent: maybe.is_some() }),
             (Err(_), Some(reason)) => Err(ClientError::Maybe {
                 reason: match self.busy {
-                    Some(busy) => format!("{busy}; another attempt: {reason}"),
+                    Some(busy) => format!("{}; another attempt: {reason}", busy.text),
                     None => reason,
                 },
             }),
@@ -157,7 +158,8 @@ impl Search {
                 if let Some(error) = self.incompatible.remove(&leader) {
                     return Err(error);
                 }
-                self.last = format!("node {node} names node {leader} as the leader");
+                self.last = Cause::NoLeader
+                    .because(format!("node {node} names node {leader} as the leader"));
                 self.route.hear(node);
                 match self.nodes.contains(&leader) {
                     true => self.follow(leader),
@@ -169,19 +171,19 @@ impl Search {
                 self.retry(obstacle, now, cache)
             }
             Outcome::Maybe { reason, is_answer } => {
-                self.maybe = Some(reason.clone());
+                self.maybe = Some(reason.text.clone());
                 cache.forget(node, &self.nodes);
                 if is_answer {
                     self.route.attempted_by(node);
                 }
                 self.route.silent = Some(node);
                 match self.plan.after_maybe {
-                    AfterMaybe::GiveUp => Err(ClientError::Maybe { reason }),
+                    AfterMaybe::GiveUp => Err(ClientError::Maybe { reason: reason.text }),
                     AfterMaybe::SendAgain => self.move_on(),
                 }
             }
             Outcome::Incompatible(error) => {
-                self.last = error.to_string();
+                self.last = error.cause().because(&error);
                 self.incompatible.insert(node, error);
                 self.route.hear(node);
                 self.move_on()
@@ -209,23 +211,20 @@ impl Search {
     }
 
     /// Returns the error at the deadline. `disagreement` describes the clusters, if the nodes belong to several.
-    pub(super) fn time_out(&self, disagreement: Option<String>) -> ClientError {
-        let mut reasons = vec![self.last.clone()];
-        let earlier = self.refusal.as_ref().filter(|refusal| **refusal != self.last);
-        reasons.extend(earlier.map(|refusal| format!("earlier, {refusal}")));
-        reasons.extend(disagreement);
-        ClientError::Unavailable { reason: reasons.join("; ") }
+    pub(super) fn time_out(&self, disagreement: Option<Reason>) -> ClientError {
+        let earlier = self.refusal.clone().filter(|refusal| *refusal != self.last);
+        let earlier = earlier.map(|refusal| refusal.after("earlier, "));
+        Reason::join([Some(self.last.clone()), earlier, disagreement].into_iter().flatten())
+            .unavailable()
     }
 
     /// Returns the error of an operation that the throttle has not let through. `latest` is the client's latest
     /// failure, which matters if the cluster has failed in another way during the wait.
-    pub(super) fn throttled(&mut self, latest: Option<String>) -> ClientError {
+    pub(super) fn throttled(&mut self, latest: Option<Reason>) -> ClientError {
         let busy = self.busy.get_or_insert_with(cluster_is_busy);
-        let reason = match latest.filter(|latest| *latest != *busy) {
-            Some(latest) => format!("{busy}; the client's latest call: {latest}"),
-            None => busy.clone(),
-        };
-        ClientError::Unavailable { reason }
+        let latest = latest.filter(|latest| *latest != *busy);
+        let latest = latest.map(|latest| latest.after("the client's latest call: "));
+        Reason::join([busy.clone()].into_iter().chain(latest)).unavailable()
     }
 
     /// Continues at `node`, because other operations have found it while this one waited.
@@ -256,7 +255,7 @@ impl Search {
                 let has_lasted = now.saturating_sub(*since) >= REFUSED_FOR_MAX;
                 let most_nodes_deny = by.len() * 2 > self.nodes.len();
                 if has_denied_before && has_lasted && most_nodes_deny {
-                    return Err(ClientError::Unavailable { reason: self.last.clone() });
+                    return Err(self.last.clone().unavailable());
                 }
                 self.refusal = Some(self.last.clone());
                 cache.forget(node, &self.nodes);

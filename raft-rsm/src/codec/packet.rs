@@ -1,13 +1,18 @@
 //! The packets that nodes send each other.
 
 use bytes::{Bytes, BytesMut};
-use raft_core::{Envelope, LogIndex, NodeId, SnapshotMeta};
+use raft_core::sleep::Stamp;
+use raft_core::{Envelope, NodeId, SnapshotMeta};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::configuration_codec::encode_configuration;
+use crate::codec::host_message::HostMessage;
+use crate::codec::peer_message::PeerMessage;
 
-/// A message between two nodes.
+/// A message between two nodes. A transport must carry every kind unchanged, as
+/// [`encode_packet`](crate::wire::encode_packet) and [`decode_packet`](crate::wire::decode_packet) do.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Packet {
     /// A message of the Raft protocol.
     Raft(Envelope),
@@ -15,8 +20,26 @@ pub enum Packet {
     SnapshotChunk(SnapshotChunk),
     /// The answer to a part of a snapshot.
     SnapshotResponse(SnapshotResponse),
-    /// The checksum of a replica's state, or another short message: see [`Checksum`].
-    Checksum(Checksum),
+    /// A short message between two replicas that is not part of Raft, such as a checksum of their states.
+    Peer {
+        /// The node that sends the message.
+        from: NodeId,
+        /// The node that receives the message.
+        to: NodeId,
+        /// The content.
+        message: PeerMessage,
+    },
+    /// A message between two hosts of many groups.
+    Host {
+        /// The host that sends the message.
+        from: NodeId,
+        /// The host that receives the message.
+        to: NodeId,
+        /// Identifies the session between the two hosts.
+        stamp: Stamp,
+        /// The content.
+        message: HostMessage,
+    },
 }
 
 /// A part of a snapshot that the leader sends to a follower.
@@ -27,7 +50,7 @@ pub struct SnapshotChunk {
     /// The node that receives the part.
     pub to: NodeId,
     /// Identifies the transfer. It is random, so that the receiver recognizes late parts of another
-    /// transfer.
+    /// transfer. The numbers below 256 are reserved.
     pub transfer: u64,
     /// The last entry and the configuration that the snapshot contains.
     pub meta: SnapshotMeta,
@@ -112,35 +135,6 @@ pub enum SnapshotStatus {
     },
 }
 
-/// A checksum of a replica's state, or a short message of another kind. Messages of the other kinds are
-/// marked by reserved values of `index`, which are higher than any real log index.
-///
-/// | `index` | meaning of `checksum` | answer of the receiver |
-/// |---|---|---|
-/// | an index of the log | a checksum over the commands that the sender has applied up to `index`, and over their responses | may be a checksum of its own |
-/// | `u64::MAX` | the version of the sender's state machine, sent to ask for the receiver's version | the receiver's version |
-/// | `u64::MAX - 1` | the version of the sender's state machine, sent in answer to that question | none |
-/// | `u64::MAX - 2` | 1 if the sender's disk is full, 0 if it has free space again | none |
-/// | `u64::MAX - 3` | the sender's priority, as an offer to take over the leadership | none |
-/// | `u64::MAX - 4` | 0; an operator has chosen the receiver as the next leader | none |
-/// | `u64::MAX - 5` | 0; the sender has dropped entries, and now has room for them | the entries |
-/// | the 2^33 indexes starting at `u64::MAX - 2^34` | like `u64::MAX - 1`; the index also encodes the sender's library version | none |
-///
-/// A node that receives a state checksum compares it with its own checksum at the same index, to detect
-/// divergence. Any answer is another packet of this type. So a transport must carry these packets unchanged in
-/// both directions, and must not merge or filter them by index.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checksum {
-    /// The node that sends the packet.
-    pub from: NodeId,
-    /// The node that receives the packet.
-    pub to: NodeId,
-    /// The last index that the checksum covers, or a reserved index.
-    pub index: LogIndex,
-    /// The checksum. If `index` is reserved, this field has the meaning given in the table above.
-    pub checksum: u32,
-}
-
 impl SnapshotStatus {
     pub(crate) fn held_bytes(&self) -> usize {
         match self {
@@ -158,7 +152,7 @@ impl Packet {
             Packet::Raft(envelope) => envelope.from,
             Packet::SnapshotChunk(chunk) => chunk.from,
             Packet::SnapshotResponse(response) => response.from,
-            Packet::Checksum(checksum) => checksum.from,
+            Packet::Peer { from, .. } | Packet::Host { from, .. } => *from,
         }
     }
 
@@ -169,7 +163,7 @@ impl Packet {
             Packet::Raft(envelope) => envelope.to,
             Packet::SnapshotChunk(chunk) => chunk.to,
             Packet::SnapshotResponse(response) => response.to,
-            Packet::Checksum(checksum) => checksum.to,
+            Packet::Peer { to, .. } | Packet::Host { to, .. } => *to,
         }
     }
 }

@@ -16,7 +16,9 @@ use crate::codec::configuration_codec::{
 use crate::codec::entry_codec::{
     DecodeEntryError, ENTRY_HEADER_BYTES, decode_entry, encode_without_command,
 };
-use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::codec::host_message::HostMessage;
+use crate::codec::packet::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::codec::peer_message::PeerMessage;
 
 /// Why received bytes are not a valid packet.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +53,7 @@ pub enum DecodePacketError {
 mod kind {
     pub(super) const SNAPSHOT_CHUNK: u8 = 1;
     pub(super) const SNAPSHOT_RESPONSE: u8 = 2;
-    pub(super) const CHECKSUM: u8 = 3;
+    pub(super) const PEER: u8 = 3;
     pub(super) const PRE_VOTE: u8 = 16;
     pub(super) const PRE_VOTE_RESPONSE: u8 = 17;
     pub(super) const REQUEST_VOTE: u8 = 18;
@@ -100,23 +102,38 @@ pub(crate) fn encode_packet_with<'p>(
             put(data, out);
         }
         Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status }) => {
-            put_tagged(out, kind::SNAPSHOT_RESPONSE, &[from.0, to.0, *transfer]);
-            match status {
-                SnapshotStatus::Continue { reception, offset, held } => {
-                    put_tagged(out, kind::CONTINUE, &[*reception, *offset]);
-                    encode_count(held.len(), out);
-                    held.iter().for_each(|offset| out.put_u64_le(*offset));
-                }
-                SnapshotStatus::Done => out.put_u8(kind::DONE),
-                SnapshotStatus::Refused => out.put_u8(kind::REFUSED),
-                SnapshotStatus::TooLong { image_bytes_max } => {
-                    put_tagged(out, kind::TOO_LONG, &[*image_bytes_max]);
-                }
-            }
+            encode_response(*from, *to, *transfer, status, out);
         }
-        Packet::Checksum(Checksum { from, to, index, checksum }) => {
-            put_tagged(out, kind::CHECKSUM, &[from.0, to.0, index.0]);
-            out.put_u32_le(*checksum);
+        Packet::Peer { from, to, message } => {
+            let (index, value) = message.to_numbers();
+            put_tagged(out, kind::PEER, &[from.0, to.0, index.0]);
+            out.put_u32_le(value);
+        }
+        Packet::Host { from, to, stamp, message } => {
+            let (kind, fields) = message.to_fields(*stamp);
+            encode_response(*from, *to, kind, &fields, out);
+        }
+    }
+}
+
+fn encode_response(
+    from: NodeId,
+    to: NodeId,
+    transfer: u64,
+    status: &SnapshotStatus,
+    out: &mut BytesMut,
+) {
+    put_tagged(out, kind::SNAPSHOT_RESPONSE, &[from.0, to.0, transfer]);
+    match status {
+        SnapshotStatus::Continue { reception, offset, held } => {
+            put_tagged(out, kind::CONTINUE, &[*reception, *offset]);
+            encode_count(held.len(), out);
+            held.iter().for_each(|offset| out.put_u64_le(*offset));
+        }
+        SnapshotStatus::Done => out.put_u8(kind::DONE),
+        SnapshotStatus::Refused => out.put_u8(kind::REFUSED),
+        SnapshotStatus::TooLong { image_bytes_max } => {
+            put_tagged(out, kind::TOO_LONG, &[*image_bytes_max]);
         }
     }
 }
@@ -146,14 +163,17 @@ pub fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
                 data: std::mem::take(&mut fields.0),
             })
         }
-        kind::SNAPSHOT_RESPONSE => Packet::SnapshotResponse(SnapshotResponse {
-            from,
-            to,
-            transfer: fields.u64()?,
-            status: fields.snapshot_status()?,
-        }),
-        kind::CHECKSUM => {
-            Packet::Checksum(Checksum { from, to, index: fields.index()?, checksum: fields.u32()? })
+        kind::SNAPSHOT_RESPONSE => {
+            let transfer = fields.u64()?;
+            let status = fields.snapshot_status()?;
+            match HostMessage::from_fields(transfer, &status) {
+                Some((stamp, message)) => Packet::Host { from, to, stamp, message },
+                None => Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status }),
+            }
+        }
+        kind::PEER => {
+            let message = PeerMessage::from_numbers(fields.index()?, fields.u32()?);
+            Packet::Peer { from, to, message }
         }
         _ => {
             let incarnation = Incarnation(fields.u64()?);
@@ -179,7 +199,7 @@ pub(crate) fn packet_bytes(packet: &Packet) -> usize {
             }
             Packet::SnapshotChunk(chunk) => chunk.data.len(),
             Packet::SnapshotResponse(response) => response.status.held_bytes(),
-            Packet::Raft(_) | Packet::Checksum(_) => 0,
+            Packet::Raft(_) | Packet::Peer { .. } | Packet::Host { .. } => 0,
         }
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::Cause;
 use crate::quoted::escaped;
 
 /// An error of a [`crate::Storage`].
@@ -38,6 +39,16 @@ pub enum StorageError {
         /// The reason, and how to correct it.
         problem: String,
     },
+    /// The directory has no data, has data already, or lacks a part of the data that the operation needs.
+    #[error("{}: {problem}{}", path.display(), how_to_begin(*cause))]
+    Unsuitable {
+        /// The directory or file.
+        path: PathBuf,
+        /// The reason, and how to correct it.
+        problem: String,
+        /// [`Cause::NoData`], [`Cause::HasData`], [`Cause::LostData`] or [`Cause::InDatabase`].
+        cause: Cause,
+    },
     /// Another process, or another node in this process, uses the directory. Stop that node first. If the
     /// other process was killed, it can take a moment until the operating system releases the directory's
     /// lock.
@@ -61,6 +72,16 @@ pub enum StorageError {
 impl StorageError {
     pub(crate) fn is_full(&self) -> bool {
         matches!(self, StorageError::Io { source, .. } if is_full(source))
+    }
+}
+
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other causes need no particular start")]
+fn how_to_begin(cause: Cause) -> &'static str {
+    match cause {
+        Cause::NoData => "; create a node with `Begin::Anew`, or join with `Begin::Join`",
+        Cause::HasData => "; to restart a node, use `Begin::Again`",
+        Cause::LostData => "; to join again, use `Begin::Join`",
+        _ => "",
     }
 }
 

@@ -98,8 +98,11 @@ impl HostClient {
         if !replicas.is_empty() {
             return Ok(replicas.into_keys().collect());
         }
-        Err(silent.pop_first().map_or(GroupError::Unknown(id), |(_, problem)| {
-            GroupError::Unavailable(format!("no host that answers has group {id}: {problem}"))
+        Err(silent.pop_first().map_or(GroupError::Unknown(id), |(_, error)| {
+            GroupError::Unavailable(
+                format!("no host that answers has group {id}: {error}"),
+                error.cause(),
+            )
         }))
     }
 
@@ -210,7 +213,7 @@ impl HostClient {
                     // be reachable again by now, and may have an outdated replica. `is_left_over` below can
                     // detect an outdated replica only from its status.
                     (Some(problem), None) => {
-                        return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
+                        return Err(GroupError::unavailable(format!("group {id}: {problem}")));
                     }
                     (None, _) => {
                         let join =
@@ -223,7 +226,7 @@ impl HostClient {
                 {
                     let at = self.committed_entry(id, &known.configuration).await?;
                     self.change(*host, id, Change::Delete { run: old.run, at }).await?;
-                    return Err(GroupError::Unavailable(format!(
+                    return Err(GroupError::unavailable(format!(
                         "group {id}: host {host} has deleted an outdated replica, and needs a new one"
                     )));
                 }
@@ -236,7 +239,7 @@ impl HostClient {
             // there for its whole deadline.
             group.remember_leader(leader);
             let changed = group.change_membership(&change, self.options.deadline).await;
-            changed.map_err(|error| GroupError::Unavailable(format!("group {id}: {error}")))?;
+            changed.map_err(|error| GroupError::unavailable(format!("group {id}: {error}")))?;
             replicas.retain(|host, _| !hosts.contains(host));
             if !replicas.is_empty() {
                 let at = self.committed_entry(id, &target).await?;
@@ -247,7 +250,7 @@ impl HostClient {
             // The configuration now has the requested voters. Still report an error if one of `hosts` has not
             // answered, because that host may have lost its disk, and with it the voter.
             hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
-                Err(GroupError::Unavailable(format!(
+                Err(GroupError::unavailable(format!(
                     "group {id} has the wanted voters, but {problem}"
                 )))
             })
@@ -301,7 +304,7 @@ impl HostClient {
         let commit = || async {
             let status = self.describe(leader, id).await?;
             let has_ended = status.term != before.term || status.commit >= before.last.index;
-            let stuck = || GroupError::Unavailable(format!("group {id} commits no entries"));
+            let stuck = || GroupError::unavailable(format!("group {id} commits no entries"));
             has_ended.then_some(status.term).ok_or_else(stuck)
         };
         if before.commit >= before.last.index {
@@ -327,7 +330,7 @@ impl HostClient {
                 ids(&it.configuration).iter().all(|host| !newest.configuration.contains(*host))
             };
             if let Some((other, _)) = leaders.find(|(_, it)| is_apart(it)) {
-                return Err(GroupError::Unavailable(format!(
+                return Err(GroupError::unavailable(format!(
                     "hosts {leader} and {other} both lead group {id}, with different voters; if this lasts, one \
                      of them runs on an old copy of its directory, and must start with an empty one"
                 )));
@@ -340,10 +343,13 @@ impl HostClient {
         let wake = |host: &NodeId| self.ask(*host, Request::Wake(id), self.options.call_timeout);
         join_all(replicas.keys().map(wake)).await;
         let problem = |(host, it): (_, GroupStatus)| Some(format!("host {host}: {}", it.problem?));
-        let causes = replicas.into_iter().filter_map(problem).chain(silent.into_values());
+        let causes = replicas
+            .into_iter()
+            .filter_map(problem)
+            .chain(silent.values().map(ToString::to_string));
         let text = causes
             .fold(format!("group {id} has no leader"), |text, cause| format!("{text}; {cause}"));
-        Err(GroupError::Unavailable(text))
+        Err(GroupError::unavailable(text))
     }
 
     /// Asks all hosts about the group. Returns the replicas that they have, and the hosts that have not
@@ -357,7 +363,7 @@ impl HostClient {
                 match answer {
                     Ok(status) => drop(replicas.insert(host, status)),
                     Err(GroupError::Unknown(_)) => {}
-                    Err(GroupError::Unavailable(problem)) => drop(silent.insert(host, problem)),
+                    Err(error @ GroupError::Unavailable(..)) => drop(silent.insert(host, error)),
                     Err(GroupError::Destroyed(_)) => destroyers.push(host),
                     Err(error @ GroupError::Refused(_)) => return Err(error),
                 }
@@ -397,7 +403,7 @@ impl HostClient {
         let ends_at = self.runtime.now().saturating_add(deadline);
         loop {
             match attempt().await {
-                Err(GroupError::Unavailable(_)) if self.may_wait_until(ends_at) => {}
+                Err(GroupError::Unavailable(..)) if self.may_wait_until(ends_at) => {}
                 result => return result,
             }
             let left = ends_at.saturating_sub(self.runtime.now());
@@ -470,7 +476,7 @@ impl HostClient {
 }
 
 /// The hosts that have not answered, each with the reason.
-type Silent = BTreeMap<NodeId, String>;
+type Silent = BTreeMap<NodeId, GroupError>;
 
 /// Returns whether `replica` must be deleted before its host can join the group again. This is the case if
 /// the replica is not in the leader's configuration, and either has a problem or still considers itself a
@@ -488,7 +494,7 @@ fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) ->
 }
 
 fn interfered(id: GroupId) -> GroupError {
-    GroupError::Unavailable(format!(
+    GroupError::unavailable(format!(
         "an election or another operation on group {id} has interfered"
     ))
 }

@@ -434,8 +434,8 @@ impl Groups {
         let host = self.parts.identity.node;
         let max = self.groups_max;
         GroupError::Refused(format!(
-            "host {host} has reached its limit of {max} groups; choose another host, or raise \
-             `HostOptions::groups_max`"
+            "host {host} has reached its limit of {max} groups; choose another host, or raise its option \
+             `groups_max` (--groups-max)"
         ))
     }
 
@@ -569,7 +569,7 @@ impl Groups {
     }
 
     pub(super) fn unavailable(&self, problem: &str) -> GroupError {
-        GroupError::Unavailable(format!("host {}: {problem}", self.parts.identity.node))
+        GroupError::unavailable(format!("host {}: {problem}", self.parts.identity.node))
     }
 }
 

@@ -365,7 +365,7 @@ impl Healer {
             Ok(members) if members.members().contains(&&member) => {}
             // The leader has not added the replica, for example because the group has moved away from this host.
             Ok(_) => {
-                return Err(GroupError::Unavailable(format!(
+                return Err(GroupError::unavailable(format!(
                     "the leader of group {group} does not admit this host at its address; if this lasts, \
                      run `group repair`"
                 )));

@@ -77,7 +77,6 @@ use self::segments::Segments;
 use self::space::Purpose;
 pub(crate) use self::stopped::StoppedLog;
 use self::writer::Writer;
-use crate::codec::refusal::OF_SINGLE_NODE;
 use crate::identity::{GroupId, Identity, Incarnation};
 use crate::runtime::{blocking, within};
 use crate::storage::append::{AppendError, WRITE_AGAIN};
@@ -573,9 +572,8 @@ fn is_new(dir: &Path, env: &Env) -> Result<bool, StorageError> {
     let problem = match names.iter().find(|name| !is_clutter(name) && *name != SHARED) {
         None => return Ok(true),
         Some(_) if names.iter().any(|name| name == IDENTITY) => {
-            format!(
-                "it {OF_SINGLE_NODE}; give the host an empty directory, and restore a backup as a group"
-            )
+            "it belongs to a single node; give the host an empty directory, and restore a backup as a group: see \
+             `raftctl group restore --help`".to_owned()
         }
         Some(name) => format!(
             "it holds {}, but no shared log; check the path, or give the host an empty directory",

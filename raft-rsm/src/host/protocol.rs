@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::groups::record::{KnownVoter, Tombstone};
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
-use crate::codec::refusal::{IS_SINGLE_NODE, TOO_OLD};
+use crate::codec::refusal::TOO_OLD;
 use crate::user_types::budget::Budget;
 
 /// The first byte of each message. It tells a host's messages apart from a single node's, which begin with
@@ -140,7 +140,7 @@ pub(super) type Outcome = Result<Answer, GroupError>;
 
 pub(super) fn no_host(host: NodeId) -> GroupError {
     GroupError::Refused(format!(
-        "node {host} {IS_SINGLE_NODE}, so check its address, or it {TOO_OLD}"
+        "node {host} is a single node, so check its address or use `raftctl status`; or it {TOO_OLD}"
     ))
 }
 

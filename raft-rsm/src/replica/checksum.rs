@@ -4,6 +4,7 @@ use crc32fast::Hasher;
 use raft_core::LogIndex;
 
 use crate::Context;
+pub(crate) use crate::codec::peer_message::ChecksumPoint;
 use crate::deduplication::nanos;
 use crate::user_types::encode::Compared;
 use crate::versions::{LIBRARY_WITH_CANONICAL_FORM, Rules};
@@ -25,13 +26,6 @@ const PENDING_BYTES_MAX: usize = 64 * 1024;
 /// response's length. The serialization of such a response fails on every replica, so the checksums
 /// still agree.
 const UNSERIALIZABLE: u64 = u64::MAX;
-
-/// The running checksum at an index at which all replicas compare their states.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ChecksumPoint {
-    pub(crate) index: LogIndex,
-    pub(crate) checksum: u32,
-}
 
 /// A node keeps the checksums of at most this many resets. They cover a log of 67 million entries.
 pub(crate) const RESETS_MAX: usize = 1024;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use raft_core::Member;
 
 use crate::codec::protocol::{self, Failure, REACH_WAIT};
-use crate::codec::refusal::{Symptom, is_local_failure};
+use crate::codec::refusal::NotSent;
 use crate::identity::check_any_address;
 use crate::replica::forwarder::connector_of;
 use crate::replica::handle::Handle;
@@ -61,14 +61,14 @@ fn is_member(
                 found.cluster == ClusterId::NO_DATA || cluster.is_none_or(|it| it == found.cluster);
             Ok(is_ours && member.is(found.node, found.incarnation))
         }
-        Err(error) if error.is_not_implemented() => Err(cannot_dial()),
-        Err(error) if is_local_failure(&error.reason) => {
-            Err(Failure::NotAdmitted { problem: error.reason })
-        }
-        Err(error) if Symptom::Busy.is_in(&error.reason) => Err(Failure::Busy),
-        Err(error) => {
-            Ok(member.incarnation.is_none() && Symptom::NoDataAt(member.id).is_in(&error.reason))
-        }
+        Err(error) => match error.kind() {
+            NotSent::NotImplemented => Err(cannot_dial()),
+            NotSent::Local => Err(Failure::NotAdmitted { problem: error.reason }),
+            NotSent::TooManyConnections | NotSent::TooManyCalls => Err(Failure::Busy),
+            NotSent::TooLong | NotSent::Denied | NotSent::Replaced | NotSent::Failed(_) => {
+                Ok(member.incarnation.is_none() && error.is_from_empty(member.id))
+            }
+        },
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raft_core::{Configuration, NodeId};
 
+use crate::error::Cause;
 use crate::runtime::Job;
 use crate::start::join::{cluster_of_majority, known_already, wait_for_cluster};
 use crate::start::restart::{MachineSlot, Opening};
@@ -125,13 +126,17 @@ impl Begin {
     /// If `Anew` or `Join` has failed because the directory holds data from an earlier run, rewrites the error
     /// to say so.
     pub(super) fn explain(self, fs: &dyn FileSystem, mut error: ServeError) -> ServeError {
-        if let ServeError::Storage(StorageError::Refused { path, problem }) = &mut error
+        if let ServeError::Storage(StorageError::Unsuitable {
+            path,
+            problem,
+            cause: Cause::HasData,
+        }) = &mut error
             && self != Begin::Again
             && fs.len_bytes(&path.join(IDENTITY)).is_ok()
             && fs.len_bytes(&path.join(INCOMPLETE)).is_err()
         {
             "it is a data directory already, because the node has run before; restart the node with \
-             this data (`Begin::Again`), or empty the directory if its data is damaged"
+             this data, or empty the directory if its data is damaged"
                 .clone_into(problem);
         }
         error

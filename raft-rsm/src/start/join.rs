@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use raft_core::NodeId;
 
-use crate::codec::refusal::Symptom;
+use crate::error::{Cause, Reason};
 use crate::transport::Connector;
 use crate::transport::request::{identify, status_of};
 use crate::{Cluster, ClusterId, Incarnation, Runtime};
@@ -38,11 +38,13 @@ pub enum JoinError {
     /// No other node answered, or TLS has refused the connections.
     #[error(
         "{}the cluster to join is not known: {reasons}",
-        if Symptom::TlsRefusal.is_in(reasons) { "" } else { "none of the nodes answers, so " }
+        if *cause == Cause::TlsRefusal { "" } else { "none of the nodes answers, so " }
     )]
     NoAnswer {
         /// One error for each node that was asked.
         reasons: String,
+        /// The kind of these errors.
+        cause: Cause,
     },
     /// Two nodes belong to different clusters.
     #[error(
@@ -81,8 +83,9 @@ pub async fn cluster_to_join(
     }
     let mut found = answers.iter().flatten().cloned();
     let Some(one) = found.next() else {
-        let errors = answers.iter().filter_map(|answer| Some(answer.as_ref().err()?.to_string()));
-        return Err(JoinError::NoAnswer { reasons: errors.collect::<Vec<_>>().join("; ") });
+        let errors = answers.iter().filter_map(|answer| answer.as_ref().err());
+        let Reason { cause, text } = Reason::join(errors.map(|error| error.cause().because(error)));
+        return Err(JoinError::NoAnswer { reasons: text, cause });
     };
     match found.find(|other| other.1 != one.1) {
         Some(other) => Err(JoinError::Disagreement { one, other }),

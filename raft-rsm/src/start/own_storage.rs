@@ -9,6 +9,8 @@ use raft_core::EntryId;
 use super::auto::Automatic;
 use super::restart::{Locked, MachineSlot, Opening};
 use super::source::NoSource;
+use crate::error::Cause;
+use crate::storage::advice::FIRST_START;
 use crate::storage::own::{Discard, Found, OwnStorage};
 use crate::storage::repair::Examined;
 use crate::storage::{Env, FileStorageOptions, StateFolder, StorageError, StorageFactory};
@@ -45,18 +47,18 @@ impl Opening<'_> {
     ) -> Result<OwnStorage, ServeError> {
         let options = &self.env.options;
         let found = Found::open(&self.env, factory, begin != Begin::Again).await?;
-        let refuse = |problem| Err(StorageError::refused(&options.dir, problem).into());
+        let refuse =
+            |cause, problem| Err(StorageError::unsuitable(&options.dir, cause, problem).into());
         match (found, begin) {
             (Found::Data(storage), Begin::Again) => self.restart(storage, machine).await,
-            (Found::Data(_), Begin::Anew | Begin::Join) => refuse(
-                "the storage has data already, because the node has run before; restart the node \
-                 with this data (`Begin::Again`)",
-            ),
-            (Found::Empty(_), Begin::Again) => refuse(
-                "the storage has no data; for the first start of a node in a new cluster, create it \
-                 (`Begin::Anew`); a node that is new in a running cluster, or has lost its data, \
-                 must join (`Begin::Join`)",
-            ),
+            (Found::Data(_), Begin::Anew | Begin::Join) => {
+                let problem = "the storage has data already, because the node has run before; restart the node \
+                               with this data";
+                refuse(Cause::HasData, problem.to_owned())
+            }
+            (Found::Empty(_), Begin::Again) => {
+                refuse(Cause::NoData, format!("the storage has no data; {FIRST_START}"))
+            }
             (Found::Empty(dir), Begin::Anew | Begin::Join) => {
                 let (cluster, members) = begin.first_start(self).await?;
                 let incarnation = self.env.new_incarnation();

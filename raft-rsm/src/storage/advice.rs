@@ -7,11 +7,15 @@ use crate::error::with_causes;
 
 /// The remedy for a directory that has lost track of the node's votes or acknowledged entries.
 pub(super) const JOIN_AGAIN: &str = "replace the data directory by an empty one, and let the node \
-    join again (`Begin::Join`); if the other nodes lack a majority, first recover the cluster from one of them, but not \
+    join again; if the other nodes lack a majority, first recover the cluster from one of them, but not \
     from a witness; if no other full node has the data, restore a backup";
 
+/// The remedy for a restart without data.
+pub(crate) const FIRST_START: &str = "for its first start, a node of a new cluster is created; a node that is new in \
+    a running cluster, or has lost its data, must join";
+
 /// The remedy for damage that a running node finds.
-const RESTART: &str = "restart the node (`Begin::Again`), which repairs the damage or says what \
+const RESTART: &str = "restart the node, which repairs the damage or says what \
     else to do";
 
 impl StorageError {
@@ -29,7 +33,7 @@ impl StorageError {
 
     /// Adds the remedy to an error that stops a running node.
     pub(super) fn in_running_node(self) -> StorageError {
-        self.with_io_remedy("restart the node (`Begin::Again`)", JOIN_AGAIN).with_advice(RESTART)
+        self.with_io_remedy("restart the node", JOIN_AGAIN).with_advice(RESTART)
     }
 
     /// Removes the remedy that the library has added to an I/O error.
@@ -58,7 +62,7 @@ impl StorageError {
 pub(super) fn in_snapshot(error: io::Error) -> io::Error {
     match error.downcast::<StorageError>() {
         Ok(damage) => io::Error::new(ErrorKind::InvalidData, damage.in_running_node()),
-        Err(error) => advised(&error, "restart the node (`Begin::Again`)", JOIN_AGAIN),
+        Err(error) => advised(&error, "restart the node", JOIN_AGAIN),
     }
 }
 

@@ -40,6 +40,7 @@ use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
 use crate::codec::refusal::IN_DATABASE;
+use crate::error::Cause;
 use crate::identity::GroupLabel;
 use crate::sync::OnDrop;
 
@@ -107,7 +108,7 @@ impl Inspection {
         } else if self.last().index == LogIndex::ZERO || self.configuration().is_none() {
             NO_DATA
         } else if self.database.is_empty() && self.has_stub(fs, dir) {
-            IN_DATABASE
+            return Err(in_database(dir));
         } else {
             return Ok(self);
         };
@@ -144,7 +145,7 @@ impl Source {
             let needs_lock = has_stub && !is_backup;
             if needs_lock && lock.is_none() {
                 match fs.lock(&dir.join(LOCK)) {
-                    Ok(None) => return Err(StorageError::refused(dir, IN_DATABASE)),
+                    Ok(None) => return Err(in_database(dir)),
                     // The node is stopped now, but may have been running during the inspection above. So the
                     // loop inspects the directory again, this time with the lock.
                     Ok(taken) => {
@@ -449,9 +450,6 @@ fn names_of_another_machine_stay_inside_the_backup() {
     }
 }
 
-#[test]
-fn text_that_clients_recognize_stays_the_same() {
-    let text = "its state is in the state machine's own database; ask the node for a snapshot, and then \
-                begin the backup within a minute";
-    assert_eq!(IN_DATABASE, text);
+pub(super) fn in_database(dir: &Path) -> StorageError {
+    StorageError::unsuitable(dir, Cause::InDatabase, IN_DATABASE)
 }

@@ -27,14 +27,14 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{EntryId, LogIndex, NodeId, Term};
 
-use super::advice::{JOIN_AGAIN, is_unsupported, name_file_system};
+use super::advice::{FIRST_START, JOIN_AGAIN, is_unsupported, name_file_system};
 use super::append::{self, AppendError};
 use super::baseline::SHAPES;
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
 use super::old_files::{OF_FILE_STORAGE, protect_node};
 use super::service_name::SERVICE;
 use super::{Env, FileStorageOptions, StorageError, incomplete, own};
-use crate::codec::refusal::HAS_SHARED_LOG;
+use crate::error::Cause;
 use crate::identity::{ClusterId, Identity, Incarnation};
 
 pub(crate) const LOG: &str = "log";
@@ -317,6 +317,9 @@ pub(super) fn no_identity(names: &[String]) -> &'static str {
     of_other_kind(names).unwrap_or(NO_IDENTITY)
 }
 
+const HAS_SHARED_LOG: &str = "it has the folder 'shared' of a host of many groups, and is no data directory of a \
+    single node; check the path, or back up a group of the host with `raftctl group backup`";
+
 /// Returns an error message if the files `names` belong to a host, or to a node with a user-defined storage.
 fn of_other_kind(names: &[String]) -> Option<&'static str> {
     names.iter().find_map(|name| match name.as_str() {
@@ -326,29 +329,35 @@ fn of_other_kind(names: &[String]) -> Option<&'static str> {
     })
 }
 
+/// The error for a new node whose directory has data.
+pub(super) fn has_data(path: &Path) -> StorageError {
+    let problem = "it is a data directory already; restart the node with this data, or choose an empty directory";
+    StorageError::unsuitable(path, Cause::HasData, problem)
+}
+
 /// The error for a directory that holds the files `names`, but no identity.
 fn without_identity(path: &Path, names: &[String]) -> StorageError {
     if incomplete::is_marked(names) {
         return incomplete::refusal(path);
     }
     let has = |wanted| names.iter().any(|name| name == wanted);
-    let problem = if has(IDENTITY_TEMPORARY) {
-        "its creation was interrupted; create it once more, as for the first start: in a new \
-         cluster (`Begin::Anew`), or to join one (`Begin::Join`)"
-            .to_owned()
+    if has(IDENTITY_TEMPORARY) {
+        let problem = "its creation was interrupted; create it once more, as for the first start";
+        StorageError::unsuitable(path, Cause::NoData, problem)
     } else if names.iter().all(|name| is_clutter(name)) {
-        "there is no data of a node here; for the first start of a node in a new cluster, create \
-         it (`Begin::Anew`); a node that is new in a running cluster, or has lost its data, must \
-         join (`Begin::Join`)"
-            .to_owned()
-    } else if has_node_files(names) {
-        format!(
-            "the file 'identity' of this data directory is missing; put it back, or {JOIN_AGAIN}"
+        StorageError::unsuitable(
+            path,
+            Cause::NoData,
+            format!("there is no data of a node here; {FIRST_START}"),
         )
+    } else if has_node_files(names) {
+        let problem = format!(
+            "the file 'identity' of this data directory is missing; put it back, or {JOIN_AGAIN}"
+        );
+        StorageError::unsuitable(path, Cause::LostData, problem)
     } else {
-        no_identity(names).to_owned()
-    };
-    StorageError::refused(path, problem)
+        StorageError::refused(path, no_identity(names))
+    }
 }
 
 /// Returns whether `name` is *clutter*: a file that is ignored when deciding whether a directory is empty.
@@ -392,8 +401,7 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
         return Err(incomplete::refusal(path));
     }
     if has(IDENTITY) {
-        let problem = "it is a data directory already; restart the node with this data (`Begin::Again`), or choose an empty directory";
-        return Err(StorageError::refused(path, problem));
+        return Err(has_data(path));
     }
     refuse_unknown(path, &names, has(IDENTITY_TEMPORARY))
 }

@@ -36,7 +36,7 @@ impl EmptyDir {
             let dir = &env.options.dir;
             match refuse_foreign(fs, dir) {
                 Ok(()) => {}
-                Err(StorageError::Refused { .. })
+                Err(StorageError::Refused { .. } | StorageError::Unsuitable { .. })
                     if fs.list(dir).is_ok_and(|names| has_node_files(&names)) =>
                 {
                     return forget(fs, dir).map(|()| None);

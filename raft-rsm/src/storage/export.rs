@@ -14,7 +14,6 @@ use super::log_state::LogState;
 use super::wal::Wal;
 use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError, snapshots};
 use crate::codec::image::STUB_BYTES;
-use crate::codec::refusal::IN_DATABASE;
 
 /// Entries are copied in batches of about this many bytes.
 pub(crate) const STEP_BYTES: usize = 4 * 1024 * 1024;
@@ -106,7 +105,7 @@ pub(crate) fn write_copy(
         original.entries(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
     let image = original.image()?;
     if image.as_ref().is_some_and(|image| image.len_bytes() == STUB_BYTES) {
-        let in_database = || StorageError::refused(&original.place(), IN_DATABASE);
+        let in_database = || super::backup::in_database(&original.place());
         database.ok_or_else(in_database)?.copy_to(&StateFolder::new(Arc::clone(fs), dir))?;
     }
     let identity = owner.identity;

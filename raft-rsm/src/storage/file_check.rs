@@ -4,6 +4,7 @@
 //! the node would go on acknowledging entries that its next start cannot find. The writes themselves keep
 //! succeeding, so the check looks up each file by its path again.
 
+use crate::error::Cause;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
@@ -50,10 +51,10 @@ pub(crate) fn change(is_same: io::Result<bool>) -> Option<&'static str> {
 pub(super) fn unchanged(path: &Path, is_same: io::Result<bool>) -> Result<(), StorageError> {
     let Some(change) = change(is_same) else { return Ok(()) };
     let problem = format!(
-        "{change}; move renamed files back, and restart the node (`Begin::Again`); if the \
+        "{change}; move renamed files back, and restart the node; if the \
          directory is gone or comes from a copy, {JOIN_AGAIN}"
     );
-    Err(StorageError::refused(path, problem))
+    Err(StorageError::unsuitable(path, Cause::LostData, problem))
 }
 
 /// Like [`unchanged`], for a check that parses the file to compute `is_same`. Any error other than an I/O

@@ -11,7 +11,7 @@ use super::log_state::LogState;
 use super::snapshots::{self, Verified};
 use super::wal::Replay;
 use super::{Env, StorageError};
-use crate::codec::refusal::OF_HOST;
+use crate::codec::refusal::HOST_COMMANDS;
 use crate::runtime::Runtime;
 
 pub(super) struct Scan {
@@ -54,8 +54,9 @@ impl Scan {
             && dir.ends_with(super::data_dir::SHARED)
             && fs.list(&dir.join(LOG)).is_ok_and(is_shared)
         {
-            let problem =
-                format!("it is the log of a {OF_HOST}; start the host, and back up a group");
+            let problem = format!(
+                "it is the log of a host of many groups; start the host, and back up a group; {HOST_COMMANDS}"
+            );
             return Err(StorageError::refused(dir, problem));
         }
         let snapshots = dir.join(SNAPSHOTS);

@@ -46,7 +46,7 @@ use self::key::AnyName;
 use self::reload::Reload;
 use self::revocations::Issuers;
 use self::trial::Owner;
-use super::net::security::{Cause, Cipher, Denial, MaybeTls, Security};
+use super::net::security::{Cipher, Denial, DenialKind, MaybeTls, Security};
 use crate::sync::lock;
 use crate::{Principal, TlsStatus};
 
@@ -150,7 +150,7 @@ impl Tls {
             load()
         })?;
         warn_of_lists(&credentials.list_issuers, &Issuers::default());
-        let refused = Cause::ALL.map(|cause| (cause.name().to_owned(), 0)).into();
+        let refused = DenialKind::ALL.map(|cause| (cause.name().to_owned(), 0)).into();
         let shared = Arc::new(Shared {
             current: Mutex::new(Arc::new(credentials)),
             path,
@@ -389,7 +389,7 @@ impl Security for Tls {
         self.current().check_own(node)
     }
 
-    fn count(&self, cause: Cause) {
+    fn count(&self, cause: DenialKind) {
         *lock(&self.shared.status).refused.entry(cause.name().to_owned()).or_default() += 1;
     }
 

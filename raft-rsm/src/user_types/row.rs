@@ -4,6 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::canonical;
+use crate::error::CodecError;
 use crate::versions::{from_bytes_in, write_row};
 
 /// Serializes a value that a state machine keeps as bytes, such as a row of its database. The row begins with
@@ -30,13 +31,13 @@ use crate::versions::{from_bytes_in, write_row};
 /// let row = raft_rsm::encode_row(&Account { flags: 0, balance: 7 })?;
 /// assert_eq!(row, [1, 7]); // version 1, which has only the balance
 /// assert_eq!(raft_rsm::decode_row::<Account>(&row)?.balance, 7);
-/// # Ok::<(), postcard::Error>(())
+/// # Ok::<(), raft_rsm::CodecError>(())
 /// ```
 ///
 /// # Errors
 /// The `Serialize` implementation of the value has failed.
-pub fn encode_row<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, postcard::Error> {
-    write_row(|version| canonical::sorted(&(version, value)))
+pub fn encode_row<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecError> {
+    write_row(|version| canonical::sorted(&(version, value))).map_err(CodecError)
 }
 
 /// Deserializes a row from [`encode_row`]. Fields that were added after the row's version get their default
@@ -44,8 +45,8 @@ pub fn encode_row<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, postcard:
 ///
 /// # Errors
 /// The row does not contain exactly one `T`.
-pub fn decode_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, postcard::Error> {
-    let (version, body) = postcard::take_from_bytes(row)?;
+pub fn decode_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, CodecError> {
+    let (version, body) = postcard::take_from_bytes(row).map_err(CodecError)?;
     from_bytes_in(version, body)
 }
 
@@ -100,6 +101,6 @@ mod tests {
         let lists = (many::<Vec<_>>(), many::<VecDeque<_>>(), Hidden(many()));
         let trees = (many::<BTreeSet<_>>(), map::<_, BTreeMap<_, _>>(|| 'a'));
         let value = (&lists, trees, SelfDescribing::new(&lists));
-        assert_eq!(encode_row(&value), postcard::to_allocvec(&(1_u32, &value)));
+        assert_eq!(encode_row(&value).unwrap(), postcard::to_allocvec(&(1_u32, &value)).unwrap());
     }
 }

@@ -59,6 +59,10 @@ impl CommandShapes {
 
     /// Compares the forms of all versions that both programs have.
     pub(crate) fn changes_since(&self, stored: &CommandShapes) -> Changes {
+        self.compare_with(stored, Subject::Commands)
+    }
+
+    fn compare_with(&self, stored: &CommandShapes, subject: Subject) -> Changes {
         let mut all = Changes::default();
         if self.shape == stored.shape {
             return all;
@@ -69,7 +73,7 @@ impl CommandShapes {
         let steps = Steps::default();
         for &version in old_versions.union(&new_versions).take_while(|it| **it <= latest) {
             let old = Form { shape: &stored.shape, version, steps: &steps };
-            let mut found = compare(old, Form { shape: &self.shape, ..old }, Subject::Commands);
+            let mut found = compare(old, Form { shape: &self.shape, ..old }, subject);
             // A command is written in the lowest version that has its fields. So a program without a field of
             // this version may never have written this form.
             if !(old_versions.contains(&version) && new_versions.contains(&version)) {

@@ -30,7 +30,7 @@ use serde_json::Value;
 use crate::addresses::members;
 use crate::client::{Trust, for_command};
 use crate::command_line::named;
-use crate::failure::{Failure, with_hint};
+use crate::failure::Failure;
 use crate::output::print_line;
 use crate::stdio::{one_line, tell};
 use crate::units::seconds;
@@ -215,5 +215,5 @@ fn cell(value: Option<impl ToString>) -> String {
 }
 
 fn warn(text: &str) {
-    tell(&format!("warning: {}", one_line(&with_hint(text))));
+    tell(&format!("warning: {}", one_line(text)));
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use clap::Args;
 use futures::StreamExt;
-use raft_rsm::{Advice, Begin, Cluster, ClusterId, NodeId, Raft, ServeOptions};
+use raft_rsm::storage::StorageError;
+use raft_rsm::{Begin, Cause, Cluster, ClusterId, NodeId, Raft, ServeOptions, with_causes};
 
 /// The options that decide how a node finds its cluster.
 #[derive(Args, Copy, Clone, Debug, Default)]
@@ -45,16 +46,38 @@ impl StartArgs {
             .options(|options| options.verify_start = self.verify_start)
     }
 
-    /// Rewrites an error message of the library, so that it names options of the program instead of
-    /// variants of `Begin`.
-    pub(crate) fn reword(self, error: &str) -> String {
+    /// Describes an error of a data directory. The advice names options of the program instead of variants of `Begin`.
+    pub(crate) fn describe(self, error: &StorageError) -> String {
+        let StorageError::Unsuitable { path, problem, cause } = error else {
+            return with_causes(error);
+        };
         let init = if self.auto { "--auto" } else { "--init" };
-        let rejoin = if self.auto { "--auto" } else { "--rejoin" };
-        let text = Advice::BeginAnew.replace_in(error, init);
-        let text = Advice::BeginJoin.replace_in(&text, rejoin);
-        Advice::BeginAgain.replace_in(&text, "leave out --init, --join and --rejoin")
+        let rejoin = self.rejoin_option();
+        #[expect(clippy::wildcard_enum_match_arm, reason = "the other causes need no option")]
+        let advice = match cause {
+            Cause::NoData => format!("; create a node with {init}, or join with {rejoin}"),
+            Cause::HasData => format!("; to restart a node, {RESTART}"),
+            Cause::LostData => format!("; to join again, use {rejoin}"),
+            _ => String::new(),
+        };
+        format!("{}: {problem}{advice}", path.display())
+    }
+
+    /// Returns the options for the remedies of a node whose storage has failed.
+    pub(super) fn advice_after_failure(self) -> String {
+        match self.auto {
+            true => String::new(),
+            false => format!("; to restart the node, {RESTART}; to join again, use --rejoin"),
+        }
+    }
+
+    /// Returns the option that lets a node join again with an empty directory.
+    pub(super) fn rejoin_option(self) -> &'static str {
+        if self.auto { "--auto" } else { "--rejoin" }
     }
 }
+
+const RESTART: &str = "leave out --init, --join and --rejoin";
 
 /// Completes when the node has become a working member of its cluster. Never completes if the node
 /// stops before that.

@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::transport::IdentifyError;
 use raft_rsm::{
-    Addresses, Cluster, ClusterId, Identity, JoinError, MembershipChange, Symptom, cluster_to_join,
+    Addresses, Cause, Cluster, ClusterId, Identity, JoinError, MembershipChange, cluster_to_join,
 };
 
 use self::moves::{Reached, Verdict};
@@ -287,10 +287,8 @@ impl Adding<'_> {
                 Ok(Member::of_incarnation(id, found.incarnation, address))
             }
             Ok(found) => Err(format!("node {} listens at {address}", found.node)),
-            Err(error) if Symptom::NoDataAt(id).is_in(&error.reason) => {
-                Ok(Member::new(id, address))
-            }
-            Err(error) => Err(with_address(&error)),
+            Err(error) if error.is_from_empty(id) => Ok(Member::new(id, address)),
+            Err(error) => Err(error.reason),
         }
     }
 
@@ -335,10 +333,10 @@ impl Adding<'_> {
         let mut has_told = false;
         let time_limit = || left(self.ends_at).min(IDENTIFY_TIMEOUT);
         while let Err(error) = self.client.connector().identify(address, time_limit()).await
-            && !has_no_data(&error.reason)
+            && !has_no_data(error.cause())
         {
             if !std::mem::replace(&mut has_told, true) {
-                tell(&format!("note: waiting for node {id}: {}", with_address(&error)));
+                tell(&format!("note: waiting for node {id}: {}", error.reason));
             }
             if !pause(self.ends_at).await {
                 return Err(no_answer(id, &error));
@@ -386,7 +384,7 @@ impl Adding<'_> {
     fn reason_to_wait(&self, answers: &Answers, view: &View) -> Option<Failure> {
         let is_missing = |(id, answer): &&(NodeId, Result<Identity, IdentifyError>)| match answer {
             Ok(found) => found.node == *id && !self.has_role(&view.configuration, found),
-            Err(error) => has_no_data(&error.reason),
+            Err(error) => has_no_data(error.cause()),
         };
         if let Some((id, _)) = answers.iter().find(is_missing) {
             return Some(Failure::refused(format!(
@@ -435,7 +433,8 @@ impl Adding<'_> {
         client.connector().learn(&[(id, via.to_owned())]);
         if member.incarnation.is_some()
             && let Ok(Ok(status)) = tokio::time::timeout(IDENTIFY_TIMEOUT, client.status(id)).await
-            && let Some(reason) = status.waits_for.filter(|it| Symptom::OtherProgram.is_in(it))
+            && status.waits_for_right_program()
+            && let Some(reason) = status.waits_for
         {
             return Err(Failure::refused(format!("node {id} waits for {reason}")));
         }
@@ -489,11 +488,6 @@ fn check_one_cluster(answers: &Answers) -> Result<(), Failure> {
     )))
 }
 
-/// Returns the error's reason, prefixed with the address unless the reason already contains it.
-fn with_address(IdentifyError { address, reason }: &IdentifyError) -> String {
-    if reason.contains(address) { reason.clone() } else { format!("{address}: {reason}") }
-}
-
 fn no_answer(id: NodeId, error: &IdentifyError) -> Failure {
     let advice = match is_tls_refusal(error) {
         true => "",
@@ -501,7 +495,7 @@ fn no_answer(id: NodeId, error: &IdentifyError) -> Failure {
             "; start the node first, with --auto, with --join, or with --rejoin if it has lost its disk"
         }
     };
-    Failure::environment(format!("cannot identify node {id}: {}{advice}", with_address(error)))
+    Failure::environment(format!("cannot identify node {id}: {}{advice}", error.reason))
 }
 
 /// Asks the node at an address for its identity, and checks that it is the expected node of the expected
@@ -519,12 +513,10 @@ async fn identify_node(
     let time_limit = || left(ends_at).min(IDENTIFY_TIMEOUT);
     let identity = match connector.identify(address, time_limit()).await {
         Ok(identity) => identity,
-        Err(error) if Symptom::OtherProgram.is_in(&error.reason) => {
+        Err(error) if error.cause() == Cause::OtherProgram => {
             return Err(Failure::refused(error.reason));
         }
-        // A node without data refuses the handshake. Only the text of the refusal distinguishes
-        // this case from other errors.
-        Err(error) if Symptom::NoDataAt(id).is_in(&error.reason) => {
+        Err(error) if error.is_from_empty(id) => {
             return Ok(None);
         }
         Err(error) => return Err(no_answer(id, &error)),

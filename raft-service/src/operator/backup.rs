@@ -9,7 +9,7 @@ use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::{Member, Role};
 use raft_rsm::storage::{Inspection, StorageError};
 use raft_rsm::{
-    Addresses, BackupError, ClientError, ConnectOptions, NodeId, PlainFiles, Status, Symptom,
+    Addresses, BackupError, Cause, ClientError, ConnectOptions, NodeId, PlainFiles, Status,
     with_causes,
 };
 use serde_json::json;
@@ -236,8 +236,11 @@ pub(crate) async fn conclude(
 pub(super) fn name_by_url(found: &mut Inspection, staged: &Path, url: &Path) {
     let own = found.segments.iter_mut().chain(&mut found.snapshot).map(|file| &mut file.path);
     let mut paths = Vec::from_iter(own.chain(found.database.iter_mut().map(|(path, _)| path)));
-    if let Some(StorageError::Damaged { path, .. } | StorageError::Refused { path, .. }) =
-        &mut found.damage
+    if let Some(
+        StorageError::Damaged { path, .. }
+        | StorageError::Refused { path, .. }
+        | StorageError::Unsuitable { path, .. },
+    ) = &mut found.damage
     {
         paths.push(path);
     }
@@ -360,10 +363,8 @@ async fn from_directory(
     let raft_rsm::Identity { node, incarnation, .. } = source.identity;
     answers.await_source(&client, |it| it.incarnation == incarnation).await;
     let mut copy = back_up(data, dir);
-    let needs_snapshot = matches!(
-        &copy,
-        Err(StorageError::Refused { problem, .. }) if Symptom::InDatabase.is_in(problem)
-    );
+    let needs_snapshot =
+        matches!(&copy, Err(StorageError::Unsuitable { cause: Cause::InDatabase, .. }));
     let is_running = answers.statuses.iter().any(|status| status.incarnation == incarnation);
     if needs_snapshot && is_running {
         tell(&format!("node {node} takes a snapshot of its database"));

@@ -406,7 +406,9 @@ pub(super) async fn snapshot(args: SnapshotArgs) -> Result<(), Failure> {
             Err(error @ (ClientError::Snapshot(_) | ClientError::NotAdmitted { .. })) => {
                 return Err(Failure::refused(format!("node {id}: {error}")));
             }
-            Err(ClientError::Unavailable { reason }) => return Err(Failure::environment(reason)),
+            Err(ClientError::Unavailable { reason, .. }) => {
+                return Err(Failure::environment(reason));
+            }
             Err(error) => return Err(Failure::environment(format!("node {id}: {error}"))),
         }
     }

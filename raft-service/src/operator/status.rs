@@ -6,7 +6,7 @@ use clap::Args;
 use raft_dashboard::findings::{Finding, Kind, Severity};
 use raft_dashboard::labels::is_witness;
 use raft_rsm::raft_core::{LogIndex, NodeId};
-use raft_rsm::{ClientError, ClusterId, Role, Status, Symptom, TableStatus};
+use raft_rsm::{Cause, ClientError, ClusterId, Role, Status, TableStatus};
 use serde_json::{Value, json};
 
 use super::view::{
@@ -76,9 +76,6 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
         return fail_without_status(&nodes, &survey, json);
     }
     survey.test_links().await;
-    if check {
-        survey.dial_untested_links().await;
-    }
     printout(&survey, json).print()?;
     if !check {
         return Ok(());
@@ -88,12 +85,6 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
         verdict += &format!(
             "; but this check cannot see whether responses differ, because node {id} does not compare them; see \
              docs/upgrade-checks.md"
-        );
-    }
-    if let Some([one, other]) = survey.links.untested.first() {
-        verdict += &format!(
-            "; but this check cannot see whether nodes {one} and {other} reach each other, because both run an \
-             earlier release"
         );
     }
     if json {
@@ -190,9 +181,11 @@ pub(super) fn verdict(survey: &Survey) -> Result<&'static str, Failure> {
 
 fn fail_without_status(nodes: &SurveyArgs, survey: &Survey, json: bool) -> Result<(), Failure> {
     let is_host =
-        |row: &Row<'_>| row.status.as_ref().is_err_and(|it| Symptom::ManyGroups.is_in(&reason(it)));
+        |row: &Row<'_>| row.status.as_ref().is_err_and(|it| it.cause() == Cause::ManyGroups);
     if let Some(Row { address, .. }) = rows(survey).into_iter().find(is_host) {
-        return Err(Failure::environment(format!("{address} is a {}", Symptom::MANY_GROUPS_TEXT)));
+        return Err(Failure::environment(format!(
+            "{address} is a host of many groups; use the commands `hosts`, `group` and `drain` of raftctl"
+        )));
     }
     print_line(&printout(survey, json).result)?;
     let errors = survey.statuses.values().filter_map(|status| status.as_ref().err());
@@ -324,7 +317,7 @@ fn row_cells(row: &Row<'_>) -> [String; 16] {
 
 #[test]
 fn busy_node_is_not_shown_as_down() {
-    let status = Err(ClientError::Unavailable { reason: "node 2 is busy: why".to_owned() });
+    let status = Err(ClientError::Unavailable { reason: "why".to_owned(), cause: Cause::Busy });
     let row =
         Row { id: NodeId(2), address: "a:1", cluster: None, is_witness: false, status: &status };
     assert_eq!(row_cells(&row)[2], "busy");

@@ -14,12 +14,12 @@ pub(super) use raft_dashboard::findings::{freshest, reason};
 use raft_dashboard::labels::is_witness;
 use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId, Role};
 use raft_rsm::transport::IdentifyError;
-use raft_rsm::{ClientError, Cluster, Status, Symptom};
+use raft_rsm::{Cause, ClientError, Cluster, Status};
 use serde_json::{Value, json};
 
 pub(super) use self::survey::{Survey, SurveyArgs};
 use super::Client;
-use crate::failure::{Failure, with_hint};
+use crate::failure::Failure;
 use crate::output::print_line;
 use crate::report::log_end_json;
 use crate::stdio::tell;
@@ -52,7 +52,7 @@ pub(super) fn warning_line(finding: &Finding) -> String {
         Severity::Unsafe => " [stop no node]",
         Severity::Outage => " [outage]",
     };
-    format!("warning: {}{mark}", with_hint(&finding.to_string()))
+    format!("warning: {finding}{mark}")
 }
 
 /// The state of a cluster.
@@ -102,7 +102,7 @@ impl Reachable {
             Reachable::TlsRefusal
         } else if error.is_busy() {
             Reachable::Busy
-        } else if has_no_data(&reason(error)) {
+        } else if has_no_data(error.cause()) {
             Reachable::NoData
         } else {
             Reachable::No
@@ -262,12 +262,12 @@ pub(super) fn is_refused(status: &Result<Status, ClientError>) -> bool {
 }
 
 /// Returns whether a node has refused a connection because it has no data yet.
-pub(super) fn has_no_data(reason: &str) -> bool {
-    Symptom::NoData.is_in(reason)
+pub(super) fn has_no_data(cause: Cause) -> bool {
+    matches!(cause, Cause::NoData | Cause::OtherProgram)
 }
 
 pub(super) fn is_tls_refusal(error: &IdentifyError) -> bool {
-    Symptom::TlsRefusal.is_in(&error.reason)
+    error.cause() == Cause::TlsRefusal
 }
 
 /// Returns an error line for each node that could not be reached because the TLS handshake was refused.

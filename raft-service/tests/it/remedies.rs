@@ -128,9 +128,9 @@ fn node_without_data_returns() {
 fn node_with_unusable_data_returns() {
     let mut site = without_third();
     fs::write(site.path("node3/identity"), "damaged").unwrap();
-    third_refuses(&site, "", "by an empty one, and let the node join again (--rejoin)");
+    third_refuses(&site, "", "restore a backup; to join again, use --rejoin");
     fs::write(site.path("node3/identity"), "format 99\n").unwrap();
-    third_refuses(&site, "", "by an empty one, and let the node join again (--rejoin)");
+    third_refuses(&site, "", "restore a backup; to join again, use --rejoin");
     site.wipe(3);
     third_returns(&mut site, "--rejoin");
 
@@ -138,7 +138,7 @@ fn node_with_unusable_data_returns() {
     third_refuses(&site, "", "may have lost a vote; replace the data directory by an empty one");
     site.wipe(3);
     fs::write(site.path("node3/identity.tmp"), "").unwrap();
-    third_refuses(&site, "", "or to join one (--rejoin)");
+    third_refuses(&site, "", "or join with --rejoin");
     third_returns(&mut site, "--rejoin");
 
     fs::write(site.path("node3/copy-incomplete"), "").unwrap();

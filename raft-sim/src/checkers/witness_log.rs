@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId};
+use raft_rsm::testing::PeerMessage;
+use raft_rsm::transport::Packet;
 
 use super::View;
 use crate::cluster::witness::is_of_witness;
 use crate::event::Event;
-use crate::network::reported_full_disk;
 
 /// The part of the checker [`super::Durability`] that checks each compaction of a witness.
 #[derive(Debug, Default)]
@@ -71,7 +72,7 @@ impl WitnessLog {
 
     fn watch_full_witness(&mut self, view: &View, event: &Event) {
         if let Event::Sent { packet, .. } = event
-            && let Some(is_full) = reported_full_disk(packet)
+            && let Packet::Peer { message: PeerMessage::DiskFull(is_full), .. } = **packet
             && view.node(packet.from()).is_some_and(|it| is_of_witness(it.incarnation))
         {
             self.full = is_full.then_some(packet.from());

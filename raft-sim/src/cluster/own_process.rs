@@ -4,7 +4,8 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{ClientError, ProposeError, Session, SessionRequest, StateMachine};
+use raft_rsm::testing::{NumberedCommands, SessionRequest};
+use raft_rsm::{ClientError, ProposeError, Session, StateMachine};
 
 use super::{AnyCluster, Cluster};
 use crate::event::{CallId, CallOutcome, Digest, Event, OWN_PROCESS, OWN_READ, RequestKind};

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_rsm::raft_core::{LogIndex, Term};
+use raft_rsm::testing::to_bytes_in;
 use raft_rsm::testing::while_in_force;
 use raft_rsm::wire::encode_command;
-use raft_rsm::{Context, StateMachine};
+use raft_rsm::{CodecError, Context, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -44,7 +45,7 @@ impl Request {
     ///
     /// # Errors
     /// The command cannot be encoded.
-    pub fn command<M: StateMachine>(command: &M::Command) -> Result<Request, postcard::Error> {
+    pub fn command<M: StateMachine>(command: &M::Command) -> Result<Request, CodecError> {
         encode(command).map(Request::Command)
     }
 
@@ -52,7 +53,7 @@ impl Request {
     ///
     /// # Errors
     /// The query cannot be encoded.
-    pub fn query<M: StateMachine>(query: &M::Query) -> Result<Request, postcard::Error> {
+    pub fn query<M: StateMachine>(query: &M::Query) -> Result<Request, CodecError> {
         encode(query).map(Request::Query)
     }
 
@@ -218,13 +219,9 @@ enum Failure {
     #[error("the machine cannot write its snapshot, or cannot read it again: {0}")]
     Image(io::Error),
     #[error("a request, or the answer to it, cannot be encoded or decoded: {0}")]
-    Codec(postcard::Error),
-}
-
-impl From<postcard::Error> for Failure {
-    fn from(error: postcard::Error) -> Failure {
-        Failure::Codec(error)
-    }
+    Codec(#[from] postcard::Error),
+    #[error("a request, or the answer to it, cannot be encoded or decoded: {0}")]
+    Versioned(#[from] CodecError),
 }
 
 impl<M: StateMachine> Model for MachineModel<M> {
@@ -350,8 +347,8 @@ fn image<M: StateMachine>(machine: &mut M) -> Result<Image, Failure> {
     Ok(Image(bytes.into()))
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Bytes, postcard::Error> {
-    postcard::to_allocvec(value).map(Bytes::from)
+fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
+    to_bytes_in(u32::MAX, value).map(Bytes::from)
 }
 
 fn debug_as<T: DeserializeOwned + Debug>(bytes: &[u8]) -> String {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::join;
 use raft_rsm::raft_core::NodeId;
+use raft_rsm::testing::NumberedCommands;
 use raft_rsm::{MembershipChange, ProposeError, SessionId};
 
 use super::Nemesis;

@@ -1,10 +1,7 @@
 //! [`describe`] formats packets for traces.
 
 use raft_rsm::raft_core::{AppendOutcome, Envelope, Message, ReadOutcome};
-use raft_rsm::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
-
-/// Other messages travel as checksums too. The bits of the index from this one on tell them apart.
-const TAG_SHIFT: u32 = 56;
+use raft_rsm::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 /// Formats a packet as one line, without its sender and receiver: `AppendEntries t3 after 7.2 +4
 /// commit 6`. `t3` is the term, and `7.2` the entry with index 7 and term 2.
@@ -31,32 +28,9 @@ pub(crate) fn describe(packet: &Packet) -> String {
                 format!("SnapshotResponse too long, max={image_bytes_max}")
             }
         },
-        Packet::Checksum(Checksum { index, checksum, .. }) => checksum_message(index.0, *checksum),
-    }
-}
-
-/// Returns whether the packet has a checksum that can outvote another node.
-pub(crate) fn is_state_checksum(packet: &Packet) -> bool {
-    matches!(packet, Packet::Checksum(it) if it.index.0 >> TAG_SHIFT == 0)
-}
-
-/// Returns whether the sender's disk is full, if the packet reports that.
-pub(crate) fn reported_full_disk(packet: &Packet) -> Option<bool> {
-    let Packet::Checksum(it) = packet else { return None };
-    (it.index.0 == u64::MAX - 2).then_some(it.checksum != 0)
-}
-
-fn checksum_message(tagged: u64, checksum: u32) -> String {
-    let index = tagged % (1 << TAG_SHIFT);
-    match tagged >> TAG_SHIFT {
-        0xf0 => format!("Checksum request from {index} after a restart"),
-        0xf1 => format!("Checksum {checksum:08x} at {index} outvotes the receiver"),
-        0xf2 => format!("Checksum {checksum:08x} at {index} asks for a confirmation"),
-        0xf3 => format!("Checksum {checksum:08x} at {index} as an answer"),
-        0xf4 => format!("Checksum {checksum:08x} at {index} asks only for an agreement"),
-        _ if tagged == u64::MAX - 8 => format!("Room for {checksum} KiB"),
-        _ if tagged == u64::MAX - 7 => "Checksum request answered".to_owned(),
-        _ => format!("Checksum {checksum:08x} at {tagged}"),
+        Packet::Peer { message, .. } => format!("{message:?}"),
+        Packet::Host { message, .. } => format!("{message:?}"),
+        _ => format!("{packet:?}"),
     }
 }
 

@@ -31,7 +31,8 @@ pub(super) fn with_sender(
         }
         Packet::SnapshotChunk(chunk) => chunk.from = from,
         Packet::SnapshotResponse(response) => response.from = from,
-        Packet::Checksum(checksum) => checksum.from = from,
+        Packet::Peer { from: sender, .. } | Packet::Host { from: sender, .. } => *sender = from,
+        _ => {}
     }
     packet
 }

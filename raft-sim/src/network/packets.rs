@@ -231,8 +231,7 @@ impl Network {
 
 fn direction(packet: &Packet) -> Direction {
     match packet {
-        Packet::SnapshotChunk(_) | Packet::Checksum(_) => Direction::Request,
-        Packet::SnapshotResponse(_) => Direction::Response,
+        Packet::SnapshotResponse(_) | Packet::Host { .. } => Direction::Response,
         Packet::Raft(envelope) => match envelope.message {
             Message::PreVote { .. }
             | Message::RequestVote { .. }
@@ -246,5 +245,6 @@ fn direction(packet: &Packet) -> Direction {
             | Message::HeartbeatResponse { .. }
             | Message::ReadIndexResponse { .. } => Direction::Response,
         },
+        Packet::SnapshotChunk(_) | Packet::Peer { .. } | _ => Direction::Request,
     }
 }

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use raft_rsm::ProposeError;
 use raft_rsm::raft_core::{NodeId, Role};
-use raft_rsm::{ProposeError, SessionRequest};
+use raft_rsm::testing::{NumberedCommands, SessionRequest};
 
 use super::{CHECKED_EARLY, OUTDATED, ReadsAndWrites, Registers, Write, Written, outcome, request};
 use crate::cluster::{Cluster, Deduplication};

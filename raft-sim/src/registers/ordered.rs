@@ -17,8 +17,6 @@ use crate::workload::ordered::OrderedCaller;
 /// The registers of the callers, which are also their numbers as clients.
 const REGISTERS: [u8; 2] = [250, 251];
 
-const LIBRARY_WITH_ROUNDS: u32 = 4;
-
 type Found = <Registers as StateMachine>::Answer;
 
 /// [`Registers`], or its wrapper in a node.
@@ -118,13 +116,10 @@ impl OrderedCallers {
 
     fn count_conditions(&self, is_at_node: bool) {
         let cluster = &self.cluster;
-        let leader = cluster.leader().and_then(|id| cluster.status(id));
-        let is_held = leader.is_some_and(|it| it.library_version < LIBRARY_WITH_ROUNDS);
         let is_small = cluster.all_allow(|it| it.session_bytes_max <= 300);
         let has_large = !cluster.all_allow(|it| it.large_command_bytes.is_none());
         let conditions = [
             (is_at_node, "ordered sessions at a node"),
-            (is_held, "ordered sessions with a held version"),
             (is_small, "ordered sessions with a full table"),
             (has_large, "ordered sessions with large commands"),
         ];

@@ -175,7 +175,6 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
         "refused replays",
         "returns to the previous machine",
         "ordered sessions at a node",
-        "ordered sessions with a held version",
         "ordered sessions with a full table",
         "ordered sessions with large commands",
         "ordered queries answered",

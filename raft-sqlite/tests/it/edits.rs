@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use raft_rsm::{Context, Database, Rules, StateMachine, block_on};
+use raft_rsm::{Context, Database, StateMachine, block_on};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use test_cluster::{Kind, Site, assert_fails};
@@ -102,20 +102,16 @@ fn lost_database_is_not_rebuilt_with_an_edit() {
 }
 
 #[test]
-fn image_names_its_migrations_from_library_version_4() {
+fn image_names_its_migrations() {
     let dir = tempfile::tempdir().unwrap();
     let mut on_disk = Original::default();
     on_disk.open(Some(dir.path())).unwrap();
     for machine in [Original::default(), on_disk] {
-        let image = |library| {
-            let view = Rules { library, date_offset: 0 }.apply_to(|| machine.snapshot());
-            let mut image = Vec::new();
-            view.write_to(&mut image).unwrap();
-            assert!(view.known_image_bytes().is_none_or(|it| it == image.len() as u64));
-            image
-        };
-        assert_eq!(image(3)[0], 2, "earlier programs can read it");
-        assert_fails(Edited::default().restore(&mut &image(4)[..]), REFUSAL);
-        Harmless::default().restore(&mut &image(4)[..]).unwrap();
+        let view = machine.snapshot();
+        let mut image = Vec::new();
+        view.write_to(&mut image).unwrap();
+        assert!(view.known_image_bytes().is_none_or(|it| it == image.len() as u64));
+        assert_fails(Edited::default().restore(&mut &image[..]), REFUSAL);
+        Harmless::default().restore(&mut &image[..]).unwrap();
     }
 }

@@ -16,7 +16,6 @@ use crate::cluster::{Notes, new_cluster};
 #[test]
 fn responses_of_a_long_round_survive_a_restart() {
     let mut site = new_cluster(1);
-    site.wait_for(&[1], |status| status.library_version >= 4);
     let runtime = Arc::new(ThreadRuntime::new());
     let tcp = TcpConnector::new(site.list().clone(), None, patient_limits(), runtime.clone());
     let lossy = Lossy::new(tcp, Loses::AnyAnswer);

@@ -294,7 +294,7 @@ impl Trial {
         let mut created = Ok(());
         self.request("the creation", || {
             created = end_of(hosts.create::<Sum>(GROUP, &[NodeId(1)]));
-            !matches!(created, Err(GroupError::Unavailable(_)))
+            !matches!(created, Err(GroupError::Unavailable(..)))
         });
         if created.is_ok() {
             self.use_cluster(&hosts.group(GROUP));

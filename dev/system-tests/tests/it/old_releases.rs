@@ -1,4 +1,4 @@
-//! Nodes and clients refuse a release before 0.1.6, which shows in the form of its status.
+//! Nodes and clients refuse a release before 0.2.0, which shows in the form of its status.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -15,11 +15,11 @@ use test_support::{TIME_LIMIT, wait_until};
 
 const NEW: NodeId = NodeId(1);
 const OLD: NodeId = NodeId(2);
-const REFUSAL: &str = "runs release 0.1.5 or older";
+const REFUSAL: &str = "runs release 0.1.6 or older";
 
-/// A request for a status in form 7, and the first bytes of its answer.
-const OLD_REQUEST: &[u8] = &[1, 128 + 3, 7, 0, 0, 0, 1, 0, 0, 0];
-const OLD_ANSWER: &[u8] = &[1, 3, 7, 0, 0, 0];
+/// A request for a status in form 8, and the first bytes of its answer.
+const OLD_REQUEST: &[u8] = &[1, 128 + 3, 8, 0, 0, 0, 1, 0, 0, 0];
+const OLD_ANSWER: &[u8] = &[1, 3, 8, 0, 0, 0];
 
 /// Answers in the place of the node [`OLD`] while `is_old` is set.
 struct Downgrade {
@@ -67,7 +67,7 @@ fn old_peer_is_refused_by_name_until_it_is_upgraded() {
 
     let client = Client::<()>::new(Arc::clone(&connector) as _, runtime, patient_client());
     let error = block_on(client.status(OLD)).unwrap_err().to_string();
-    assert!(error.contains(REFUSAL) && error.contains("to 0.1.6 first"), "{error}");
+    assert!(error.contains(REFUSAL) && error.contains("to 0.2.0 first"), "{error}");
 
     connector.is_old.store(false, SeqCst);
     assert_eq!(block_on(client.propose_once(b"name", &())), Ok(()));

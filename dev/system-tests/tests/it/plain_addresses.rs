@@ -158,7 +158,7 @@ fn error_without_any_node_names_each_address() {
     let client = options.connect::<Counter>();
     for error in [block_on(client.discover()).err(), block_on(client.propose(&Command::Inc)).err()]
     {
-        let Some(ClientError::Unavailable { reason }) = error else { panic!("{error:?}") };
+        let Some(ClientError::Unavailable { reason, .. }) = error else { panic!("{error:?}") };
         assert!(
             list.iter().all(|it| reason.contains(it)) && !reason.contains("node 0"),
             "{reason}"

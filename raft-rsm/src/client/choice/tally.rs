@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use raft_core::NodeId;
 
-use crate::client::call::{NEVER_MOVES, Obstacle, not_sent};
+use crate::client::call::{Obstacle, not_sent};
+use crate::codec::refusal::NEVER_MOVES;
+use crate::error::{Cause, Reason};
 use crate::transport::IdentifyError;
 use crate::{ClusterId, Identity, Status};
 
@@ -31,7 +33,7 @@ struct Asked {
 struct NoAnswer {
     obstacle: Obstacle,
     /// A sentence that names the node, or the address if no node is expected there.
-    text: String,
+    reason: Reason,
 }
 
 impl Tally {
@@ -114,7 +116,7 @@ impl Tally {
 
     /// If an address belongs to another cluster than a second address or the client, returns a text that lists
     /// each address with its cluster.
-    pub(super) fn disagreement(&self) -> Option<String> {
+    pub(super) fn disagreement(&self) -> Option<Reason> {
         let mut clusters = self.clusters();
         clusters.extend(self.own);
         if clusters.len() < 2 {
@@ -128,23 +130,23 @@ impl Tally {
         };
         let nodes = self.asked.iter().map(describe).collect::<Vec<_>>().join(", ");
         Some(match self.own {
-            Some(own) => format!("this client uses cluster {own}, but {nodes}; {NEVER_MOVES}"),
-            None => format!(
+            Some(own) => Cause::OtherCluster.because(format!("this client uses cluster {own}, but {nodes}; {NEVER_MOVES}")),
+            None => Cause::WrongAddress.because(format!(
                 "the nodes belong to different clusters: {nodes}; correct the list of addresses, or give \
                  the client the id of its cluster"
-            ),
+            )),
         })
     }
 
     /// Says why the answers allow no choice: either the nodes belong to different clusters, or answers are
     /// missing. If the answer of `node` is among the missing ones, the text describes only that node's
     /// failure.
-    pub(super) fn problem(&self, node: Option<NodeId>) -> String {
+    pub(super) fn problem(&self, node: Option<NodeId>) -> Reason {
         self.disagreement().unwrap_or_else(|| {
             let failed = || self.asked.iter().filter(|asked| asked.cluster().is_none());
             let node = node.filter(|node| failed().any(|asked| asked.node == Some(*node)));
             let failed = failed().filter(|asked| node.is_none() || node == asked.node);
-            failed.map(|asked| asked.failure().text).collect::<Vec<_>>().join("; ")
+            Reason::join(failed.map(|asked| asked.failure().reason))
         })
     }
 
@@ -188,14 +190,11 @@ impl Asked {
 
     /// Describes why this address has not answered, with the same text as for a failed call.
     fn failure(&self) -> NoAnswer {
-        let reason = self.answer.as_ref().and_then(|answer| answer.as_ref().err());
-        let reason = reason.map_or("no answer within the deadline", String::as_str);
-        let (obstacle, text) = not_sent(self.node.unwrap_or(NodeId(0)), reason);
-        let text = match self.node {
-            Some(_) => text,
-            None if reason.contains(&self.address) => reason.to_owned(),
-            None => format!("{}: {reason}", self.address),
-        };
-        NoAnswer { obstacle, text }
+        let late = format!("{}: no answer within the deadline", self.address);
+        let text = self.answer.as_ref().and_then(|answer| answer.as_ref().err()).unwrap_or(&late);
+        let (obstacle, reason) = not_sent(self.node.unwrap_or(NodeId(0)), text);
+        // Only the library's connector has plain addresses, and its errors name the address.
+        let reason = if self.node.is_some() { reason } else { reason.cause.because(text) };
+        NoAnswer { obstacle, reason }
     }
 }

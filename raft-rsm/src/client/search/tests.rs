@@ -13,15 +13,15 @@ fn next(search: &mut Search, outcome: Outcome, seconds: u64) -> Result<Step, Cli
 }
 
 fn retry(obstacle: Obstacle) -> Outcome {
-    Outcome::Retry(obstacle, format!("{obstacle:?}"))
+    Outcome::Retry(obstacle, Cause::Other.because(format!("{obstacle:?}")))
 }
 
 fn lost() -> Outcome {
-    Outcome::Maybe { reason: "lost".to_owned(), is_answer: false }
+    Outcome::Maybe { reason: Cause::Unreachable.because("lost"), is_answer: false }
 }
 
 fn refused() -> ClientError {
-    ClientError::Refused { reason: "no".to_owned() }
+    Cause::Other.because("no").refused()
 }
 
 /// Tries all sequences of four failed calls.

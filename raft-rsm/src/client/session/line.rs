@@ -16,6 +16,7 @@ use super::Commands;
 use super::ordered::{Progress, Task};
 use crate::client::ClientError;
 use crate::codec::protocol::SessionCommand;
+use crate::error::Cause;
 use crate::sync::lock;
 
 /// The most memory for queued calls whose futures were dropped.
@@ -103,7 +104,7 @@ impl Line {
 
     /// Returns the number of the call.
     fn push(&mut self, work: Work, caller: Caller) -> Result<u64, ClientError> {
-        let overrun = || ClientError::Unavailable { reason: OVERRUN.to_owned() };
+        let overrun = || Cause::Other.because(OVERRUN).unavailable();
         let number = self.taken + self.waiting.len() as u64;
         if matches!(work, Work::Close) {
             self.is_overrun = false;

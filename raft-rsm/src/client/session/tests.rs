@@ -282,5 +282,5 @@ fn open_past_deadline_reports_session_not_open() {
     let error =
         crate::block_on(session.commands.open(session.commands.router.runtime.now())).unwrap_err();
     let reason = "the session is not open yet".to_owned();
-    assert_eq!(error, ClientError::Unavailable { reason });
+    assert_eq!(error, ClientError::Unavailable { reason, cause: Cause::Other });
 }

@@ -131,29 +131,25 @@ fn last_variant_is_harmless_in_client_and_in_node() {
     assert_eq!(refusals(&client_for::<Plain>(&cluster)), [false; 8]);
 }
 
-/// A node whose program can change between two calls. `None` stands for a release without the check.
+/// A node whose program can change between two calls.
 struct Restarted {
-    program: Arc<Mutex<Option<Arc<MachineShapes>>>>,
+    program: Arc<Mutex<Arc<MachineShapes>>>,
     connector: Arc<FnConnector>,
     client: Client<Typed>,
 }
 
 impl Restarted {
     fn new() -> Restarted {
-        let program: Arc<Mutex<Option<Arc<MachineShapes>>>> = Arc::default();
+        let program = Arc::new(Mutex::new(MachineShapes::of::<Typed>()));
         let running = Arc::clone(&program);
         let node = FnConnector::answering(&[NodeId(1)], move |_, request| {
             let program = lock(&running);
-            let own = program.as_ref().map(|it| it.of_exchange(Exchange::Command));
-            Ok(match (protocol::types_of(&request), own) {
-                (Some(_), None) => {
-                    let problem = "the message has the unknown kind 65".to_owned();
-                    protocol::encode_response::<()>(Err(Failure::Unreadable { problem }))
-                }
-                (Some((_, expected)), Some(own)) if expected != own.digest => {
+            let own = program.of_exchange(Exchange::Command);
+            Ok(match protocol::types_of(&request) {
+                Some((_, expected)) if expected != own.digest => {
                     protocol::encode_other_types(own.digest, &own.encoded)
                 }
-                (Some(_), Some(_)) | (None, _) => protocol::encode_response(Ok(&Sale::default())),
+                Some(_) | None => protocol::encode_response(Ok(&Sale::default())),
             })
         });
         let connector = Arc::new(node.without_learning());
@@ -162,7 +158,7 @@ impl Restarted {
     }
 
     fn run<M: StateMachine>(&self) {
-        *lock(&self.program) = Some(MachineShapes::of::<M>());
+        *lock(&self.program) = MachineShapes::of::<M>();
     }
 
     /// Returns the number of calls that a command needs.
@@ -176,7 +172,6 @@ impl Restarted {
 #[test]
 fn client_checks_each_program_of_a_node_once() {
     let node = Restarted::new();
-    node.run::<Typed>();
     assert_eq!(node.propose(), Ok(1));
     node.run::<Typed<Appended>>();
     assert_eq!([node.propose(), node.propose()], [Ok(2), Ok(1)]);
@@ -186,15 +181,6 @@ fn client_checks_each_program_of_a_node_once() {
     assert!(!error.may_take_effect());
     node.run::<Typed>();
     assert_eq!([node.propose(), node.propose()], [Ok(2), Ok(1)]);
-}
-
-#[test]
-fn node_of_an_old_release_is_checked_after_its_upgrade() {
-    let node = Restarted::new();
-    assert_eq!([node.propose(), node.propose()], [Ok(2), Ok(1)]);
-    node.run::<Typed<Reordered>>();
-    block_on(node.client.router.runtime.sleep(Duration::from_secs(1)));
-    assert!(matches!(node.propose(), Err(ClientError::Refused { .. })));
 }
 
 #[test]

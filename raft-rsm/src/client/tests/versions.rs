@@ -21,7 +21,7 @@ fn result_of_new_command(third: fn(NodeId) -> Result<Failure, CallError>) -> Cli
 
 fn unreadable_at_node_2() -> ClientError {
     let reason = "node 2 cannot read this request of version 2 of the state machine: old";
-    ClientError::Refused { reason: reason.to_owned() }
+    Cause::OtherTypes.because(reason).refused()
 }
 
 #[test]

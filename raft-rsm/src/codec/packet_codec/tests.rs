@@ -3,6 +3,7 @@ use raft_core::{Configuration, Entry, Member, Payload};
 use test_cluster::envelope;
 
 use super::*;
+use crate::codec::host_message::TRANSFER_MIN;
 
 /// A packet of random kind and content.
 #[derive(Clone, Debug)]
@@ -12,7 +13,7 @@ impl Arbitrary for AnyPacket {
     fn arbitrary(g: &mut Gen) -> AnyPacket {
         let from = NodeId(u64::arbitrary(g));
         let to = NodeId(u64::arbitrary(g));
-        let transfer = u64::arbitrary(g);
+        let transfer = u64::arbitrary(g).max(TRANSFER_MIN);
         AnyPacket(match u8::arbitrary(g) % 8 {
             0 => Packet::SnapshotChunk(SnapshotChunk {
                 from,
@@ -39,12 +40,10 @@ impl Arbitrary for AnyPacket {
                     _ => SnapshotStatus::TooLong { image_bytes_max: u64::arbitrary(g) },
                 },
             }),
-            2 => Packet::Checksum(Checksum {
-                from,
-                to,
-                index: LogIndex(u64::arbitrary(g)),
-                checksum: u32::arbitrary(g),
-            }),
+            2 => {
+                let message = PeerMessage::from_numbers(LogIndex(transfer), u32::arbitrary(g));
+                Packet::Peer { from, to, message }
+            }
             _ => Packet::Raft(Envelope {
                 from,
                 incarnation: Incarnation(u64::arbitrary(g)),
@@ -193,7 +192,10 @@ fn packet_decoder_refuses_truncated_packet() {
         let bytes = Bytes::from(encoded(&packet.0));
         let payload = match &packet.0 {
             Packet::SnapshotChunk(chunk) => chunk.data.len(),
-            Packet::Raft(_) | Packet::SnapshotResponse(_) | Packet::Checksum(_) => 0,
+            Packet::Raft(_)
+            | Packet::SnapshotResponse(_)
+            | Packet::Peer { .. }
+            | Packet::Host { .. } => 0,
         };
         (0..bytes.len() - payload).all(|len| decode_packet(bytes.slice(..len)).is_err())
     }

@@ -25,8 +25,8 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// The position that stands for [`Manifest::shapes`]. The list of files cannot have them, because an old client
-    /// refuses unknown files. A chunk is shorter than requested at their end, and an old node refuses the position.
+    /// The position that stands for [`Manifest::shapes`], which are not in the list of files. A chunk is shorter than
+    /// requested at their end.
     pub(crate) const SHAPES: usize = u32::MAX as usize;
 }
 

@@ -95,7 +95,8 @@ impl Hosts {
             true => self.connector.call(host, encoded, timeout).await,
             false => self.call(host, encoded, timeout).await,
         };
-        let answer = called.map_err(|error| GroupError::Unavailable(error.to_string()))?;
+        let answer =
+            called.map_err(|error| GroupError::Unavailable(error.to_string(), error.cause()))?;
         let (outcome, _) = protocol::decode(&answer).ok_or_else(|| no_host(host))?;
         outcome
     }
@@ -150,7 +151,7 @@ impl GroupConnector {
                 self.nodes().iter().all(|host| without.contains(host))
             }
             GroupError::Destroyed(_) | GroupError::Refused(_) => true,
-            GroupError::Unavailable(_) => {
+            GroupError::Unavailable(..) => {
                 without.remove(&host);
                 false
             }

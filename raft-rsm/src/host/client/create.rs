@@ -142,7 +142,7 @@ impl HostClient {
             };
             reserved.retain(|it| first.member(it.member.id).is_some_and(votes));
         } else if let Some((host, problem)) = silent.pop_first().filter(|_| has_moved) {
-            return Err(GroupError::Unavailable(format!(
+            return Err(GroupError::unavailable(format!(
                 "group {id} may have moved to host {host}: {problem}"
             )));
         }
@@ -173,7 +173,7 @@ impl HostClient {
                             "group {id} exists already, as host {host} knows; choose a new id"
                         )))
                     }
-                    Err(GroupError::Unknown(_) | GroupError::Unavailable(_)) => {}
+                    Err(GroupError::Unknown(_) | GroupError::Unavailable(..)) => {}
                     Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
                         return Err(error);
                     }

@@ -55,7 +55,7 @@ impl HostClient {
             for host in wanted {
                 let problem =
                     format!("host {host} is not in the list of hosts; add it as {host}=HOST:PORT");
-                answers.entry(host).or_insert(Err(GroupError::Unavailable(problem)));
+                answers.entry(host).or_insert(Err(GroupError::unavailable(problem)));
             }
             answers
         })

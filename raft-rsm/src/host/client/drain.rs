@@ -30,7 +30,7 @@ use futures::{StreamExt, stream};
 use raft_core::NodeId;
 
 use super::{HostClient, Replicas};
-use crate::codec::refusal::Symptom;
+use crate::error::Cause;
 use crate::host::groups::ids;
 use crate::host::protocol::{Change, Request, Terms};
 use crate::host::{GroupError, GroupId, GroupStatus, HostStatus, hash};
@@ -180,7 +180,7 @@ impl HostClient {
                 return self.refuse_running(silent, &respondents).await;
             }
         }
-        Err(GroupError::Unavailable(
+        Err(GroupError::unavailable(
             "the drained hosts keep getting groups, or keep failing; do not empty them yet, and stop the programs \
              that place groups there".to_owned(),
         ))
@@ -275,13 +275,13 @@ impl HostClient {
         silent: BTreeMap<NodeId, GroupError>,
         others: &[NodeId],
     ) -> Result<(), GroupError> {
-        if let Some(error) = silent.values().find(|it| Symptom::TlsRefusal.is_in(&it.to_string())) {
+        if let Some(error) = silent.values().find(|it| it.cause() == Cause::TlsRefusal) {
             return Err(error.clone());
         }
         for &other in others {
             let contacts = self.repeat(|| self.status(other)).await?.in_contact;
             if let Some((host, error)) = silent.iter().find(|(host, _)| contacts.contains(host)) {
-                return Err(GroupError::Unavailable(format!(
+                return Err(GroupError::unavailable(format!(
                     "host {host} may have further groups, and host {other} is still in contact with it: {error}"
                 )));
             }

@@ -47,7 +47,7 @@ impl Silence {
         let outcome = call.await;
         let now = runtime.now();
         match &outcome {
-            Err(error @ GroupError::Unavailable(_))
+            Err(error @ GroupError::Unavailable(..))
                 if now.saturating_sub(began_at) >= timeout / 4 =>
             {
                 let until = now.saturating_add(timeout.saturating_mul(2));

@@ -345,7 +345,7 @@ impl Replica {
         let host = self.stored.identity.node;
         let state = lock(&self.state);
         let problem = state.problem.as_deref().unwrap_or("it is stopping");
-        GroupError::Unavailable(format!("group {group} does not run on host {host}: {problem}"))
+        GroupError::unavailable(format!("group {group} does not run on host {host}: {problem}"))
     }
 
     pub(crate) fn status(&self) -> GroupStatus {

@@ -18,8 +18,9 @@ use raft_core::sleep::Contact;
 use tracing::Instrument;
 
 use crate::Runtime;
+use crate::codec::host_message::HostMessage;
+use crate::codec::packet::Packet;
 use crate::host::groups::Groups;
-use crate::host::sleep::link::beat::HostMessage;
 use crate::host::{GroupError, GroupId};
 use crate::sync::lock;
 
@@ -59,8 +60,12 @@ fn take(groups: &Groups, arrival: Arrival) {
             {
                 // The sender may belong to another group with this id, which counts on this host.
                 groups.healing.suspect(group);
-                let tombstone =
-                    HostMessage::Tombstone(group).encode(Contact::default().stamp(), host, from);
+                let tombstone = Packet::Host {
+                    from: host,
+                    to: from,
+                    stamp: Contact::default().stamp(),
+                    message: HostMessage::Tombstone(group),
+                };
                 groups.parts.routes.transport.send_in_group(GroupId::HOST, tombstone);
             }
         }

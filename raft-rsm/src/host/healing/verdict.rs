@@ -158,7 +158,7 @@ impl Findings {
 
     /// Returns the hosts that have not answered.
     pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
-        let is_silent = |it: &Result<_, _>| matches!(it, Err(GroupError::Unavailable(_)));
+        let is_silent = |it: &Result<_, _>| matches!(it, Err(GroupError::Unavailable(..)));
         self.answers.iter().filter(move |(_, it)| is_silent(it)).map(|(host, _)| *host)
     }
 
@@ -184,7 +184,7 @@ impl Findings {
         };
         let stays_apart = |host: &NodeId| match self.answers.get(host) {
             Some(Ok(status)) => !status.configuration.contains(self.host),
-            Some(Err(error)) => matches!(error, GroupError::Unavailable(_)),
+            Some(Err(error)) => matches!(error, GroupError::Unavailable(..)),
             None => false,
         };
         let found = self.replicas().find(is_apart).map(|(host, _)| host);

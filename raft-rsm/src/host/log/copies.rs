@@ -65,7 +65,7 @@ impl ReplicaStorage {
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
         self.export_with(None).map_err(|it| self.advise_if_under_repair(it)).inspect_err(|error| {
             // Damage in a snapshot file may appear as an error of the copy, so verify the original.
-            if !matches!(error, StorageError::Refused { .. }) {
+            if !matches!(error, StorageError::Refused { .. } | StorageError::Unsuitable { .. }) {
                 self.find_damage();
             }
         })

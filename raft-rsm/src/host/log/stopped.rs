@@ -8,7 +8,7 @@ use raft_core::NodeId;
 
 use super::{ReplicaStorage, SHARED, SharedLog, read_log};
 use crate::ClusterId;
-use crate::codec::refusal::OF_HOST;
+use crate::codec::refusal::HOST_COMMANDS;
 use crate::identity::{GroupId, GroupLabel};
 use crate::runtime::ThreadRuntime;
 use crate::storage::SharedStorage;
@@ -34,8 +34,9 @@ impl StoppedLog {
         }
         let lock = match ReadOnly.lock(&shared.join(LOCK)) {
             Ok(None) => {
-                let problem =
-                    format!("a {OF_HOST} runs on it; stop the host, or ask it over the network");
+                let problem = format!(
+                    "a host of many groups runs on it; stop the host, or ask it over the network; {HOST_COMMANDS}"
+                );
                 return Err(StorageError::refused(dir, problem));
             }
             Err(error) if error.kind() == ErrorKind::NotFound => None,

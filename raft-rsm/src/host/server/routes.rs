@@ -12,9 +12,9 @@ use async_trait::async_trait;
 use futures::channel::mpsc;
 use raft_core::{Incarnation, Member, NodeId};
 
+use crate::codec::host_message::HostMessage;
 use crate::host::GroupId;
 use crate::host::healing::tombstones::Arrival;
-use crate::host::sleep::link::beat::HostMessage;
 use crate::host::sleep::link::{HostLink, HostParts};
 use crate::identity::GroupMap;
 use crate::maps::map_of;
@@ -128,7 +128,7 @@ impl Inbox for Routes {
 
     fn deliver_in_group(&self, group: GroupId, packet: Packet) {
         if group == GroupId::HOST {
-            if let Some((_, HostMessage::Tombstone(group))) = HostMessage::decode(&packet) {
+            if let Packet::Host { message: HostMessage::Tombstone(group), .. } = packet {
                 return self.pass_on(Arrival::Tombstone(group));
             }
             return self.host.contacts.receive(&packet, |group, signal| {

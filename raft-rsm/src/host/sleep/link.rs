@@ -8,7 +8,6 @@
 //! which are the promises and withdrawal notices of `raft_core::sleep`. The replica uses the link to publish
 //! whether it is asleep, and which hosts it depends on.
 
-pub(crate) mod beat;
 pub(crate) mod contacts;
 mod tail_budget;
 

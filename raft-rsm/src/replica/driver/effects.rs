@@ -70,7 +70,7 @@ impl Driver {
         for action in self.state.actions.drain(..) {
             match action {
                 Action::Send(to, _) if self.hosting.as_ref().is_some_and(|it| it.ignores(to)) => {}
-                Action::Send(to, message) => io.send(message.encode(id, to)),
+                Action::Send(to, message) => io.send(Packet::Peer { from: id, to, message }),
                 Action::SetPeers(peers) => io.transport.set_peers(&peers),
                 Action::CheckStorage => io.check_storage(),
                 Action::MeasureFreeSpace => io.measure_free_space(),

@@ -8,9 +8,9 @@ use raft_core::{Configuration, Effects, Input, LogIndex, Node, NodeId, Restored,
 
 use super::Stored;
 use super::duties::{Duties, MachineVersions};
-use super::peer_message::PeerMessage;
 use super::state::{Action, State};
 use crate::codec::payload::{Deduplicated, Draft};
+use crate::codec::peer_message::PeerMessage;
 use crate::options::Options;
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::program_check::ProgramCheck;

@@ -15,8 +15,8 @@ use std::time::Duration;
 use raft_core::{EntryId, Envelope, Input, Message, NodeId};
 
 use super::backpressure::Operation;
-use super::peer_message::PeerMessage;
 use super::{Driver, Lists, Round, review};
+use crate::codec::peer_message::PeerMessage;
 use crate::error::StopReason;
 use crate::replica::applier::{Installed, Report, Summary, Work};
 use crate::replica::intake::Completion;
@@ -287,9 +287,8 @@ impl Driver {
                 Packet::Raft(envelope) => self.take_message(envelope),
                 Packet::SnapshotChunk(chunk) => self.take_chunk(chunk),
                 Packet::SnapshotResponse(response) => self.duties.snapshot_answered(response),
-                Packet::Checksum(packet) => {
-                    self.take_peer_message(from, PeerMessage::decode(packet))?
-                }
+                Packet::Peer { message, .. } => self.take_peer_message(from, message)?,
+                Packet::Host { .. } => self.state.refused.packets_senseless += 1,
             }
         }
         Ok(())

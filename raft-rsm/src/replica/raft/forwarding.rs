@@ -1,9 +1,9 @@
 //! [`Forwarding`] checks and encodes a command. `replica/forwarder.rs` takes it to the leader.
 
 use super::Raft;
-use crate::codec::payload::{Deduplicated, Draft};
+use crate::codec::payload::Deduplicated;
 use crate::codec::protocol::{self, Origin};
-use crate::deduplication::{SessionId, SessionRequest, check_name};
+use crate::deduplication::check_name;
 use crate::error::{ProposeError, Uncertain};
 use crate::panics::catch;
 use crate::replica::forwarder::{CommandFormat, Forward};
@@ -49,8 +49,8 @@ use crate::{Principal, StateMachine};
 /// }
 /// ```
 pub struct Forwarding<M: StateMachine> {
-    raft: Raft<M>,
-    origin: Origin,
+    pub(super) raft: Raft<M>,
+    pub(super) origin: Origin,
 }
 
 impl<M: StateMachine> Raft<M> {
@@ -118,41 +118,7 @@ impl<M: StateMachine> Forwarding<M> {
             .await
     }
 
-    /// Applies a command of a session exactly once: see [`Raft::propose_in_session`]. You choose the numbers of
-    /// the command, whereas [`Forwarding::session`] chooses them for you.
-    ///
-    /// # Errors
-    /// [`ProposeError::may_take_effect`] tells whether this call may still take effect.
-    pub async fn propose_in_session(
-        &self,
-        request: SessionRequest,
-        command: M::Command,
-    ) -> Result<M::Response, ProposeError> {
-        self.propose_command(Deduplicated::InSession(request), command).await
-    }
-
-    /// Opens a session, which works at every node: see [`Raft::open_session`].
-    ///
-    /// # Errors
-    /// The caller gets no session. A session may still be opened, which expires unused.
-    pub async fn open_session(&self) -> Result<SessionId, ProposeError> {
-        self.propose_session(Draft::open(self.raft.handle.session_limits)).await
-    }
-
-    /// Closes a session: see [`Raft::close_session`].
-    ///
-    /// # Errors
-    /// The session may have been closed in spite of the error.
-    pub async fn close_session(&self, session: SessionId) -> Result<(), ProposeError> {
-        self.propose_session(Draft::close(session)).await.map(|_| ())
-    }
-
-    async fn propose_session(&self, draft: Draft) -> Result<SessionId, ProposeError> {
-        self.origin.check_role().map_err(not_admitted)?;
-        Forward::session(&self.raft.handle, &self.origin, draft).run().await
-    }
-
-    async fn propose_command(
+    pub(super) async fn propose_command(
         &self,
         known: Deduplicated<'_>,
         command: M::Command,

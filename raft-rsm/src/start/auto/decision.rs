@@ -3,7 +3,7 @@
 use raft_core::{Configuration, Member, NodeId, Role};
 
 use super::round::{Answer, Round};
-use crate::codec::refusal::Symptom;
+use crate::error::{Cause, Reason};
 use crate::identity::hash;
 use crate::program::{Program, has_entries};
 use crate::replica::likeness::Likeness;
@@ -232,10 +232,10 @@ impl Own<'_> {
     fn describe(&self, round: &Round, is_wanted: impl Fn(&Answer) -> bool) -> String {
         let others = round.iter().filter(|(id, (_, answer))| **id != self.id && is_wanted(answer));
         let texts = others.map(|(id, (address, answer))| match answer {
-            Answer::Silent(reason) if Symptom::TlsRefusal.is_in(reason) => {
-                format!("node {id}: {reason}")
+            Answer::Silent(Reason { cause: Cause::TlsRefusal, text }) => {
+                format!("node {id}: {text}")
             }
-            Answer::Silent(reason) => format!("node {id} does not answer: {reason}"),
+            Answer::Silent(Reason { text, .. }) => format!("node {id} does not answer: {text}"),
             Answer::Running(cluster, status) if status.is_witness() => {
                 format!("node {id} at {address} is the witness of cluster {cluster}")
             }

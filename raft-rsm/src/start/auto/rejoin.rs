@@ -129,7 +129,7 @@ impl Automatic {
             // If the request times out, the leader still continues the membership change. Each further `Rejoin`
             // request gives this node more time to catch up.
             Ok(_) => catches_up(),
-            Err(cause) => format!("{ADMISSION} ({cause})"),
+            Err(reason) => format!("{ADMISSION} ({})", reason.text),
         }
     }
 }

@@ -13,7 +13,7 @@ use super::Automatic;
 use super::empty::{Empty, FORM, Question};
 use crate::client::ask_once;
 use crate::codec::protocol::{self, Failure, Kind};
-use crate::codec::refusal::Symptom;
+use crate::error::{Cause, Reason};
 use crate::maps::map_of;
 use crate::transport::Connector;
 use crate::transport::request::{identify, read_response};
@@ -23,7 +23,7 @@ use crate::{Cluster, ClusterId, Status};
 #[derive(Clone, Debug)]
 pub(super) enum Answer {
     /// The node has given no usable answer, so it may or may not have data. The string says what went wrong.
-    Silent(String),
+    Silent(Reason),
     Empty(Empty),
     Running(ClusterId, Box<Status>),
 }
@@ -74,7 +74,11 @@ impl Asker {
     async fn ask(&self, id: NodeId, address: &str, founds: bool) -> Answer {
         let identity = match identify(&*self.running, address, self.patience).await {
             Ok(identity) if identity.node == id => identity,
-            Ok(other) => return Answer::Silent(format!("node {} answers there", other.node)),
+            Ok(other) => {
+                return Answer::Silent(
+                    Cause::WrongAddress.because(format!("node {} answers there", other.node)),
+                );
+            }
             Err(error) => {
                 let question = Question { founds };
                 let asked =
@@ -82,8 +86,10 @@ impl Asker {
                 return match asked.await {
                     Ok(Ok(empty)) => Answer::Empty(empty),
                     // The node has said that it has no data, so the failed call is the obstacle.
-                    Err(cause) if Symptom::NoData.is_in(&error.reason) => Answer::Silent(cause),
-                    Ok(Err(_)) | Err(_) => Answer::Silent(error.reason),
+                    Err(reason) if matches!(error.cause(), Cause::NoData | Cause::OtherProgram) => {
+                        Answer::Silent(reason)
+                    }
+                    Ok(Err(_)) | Err(_) => Answer::Silent(error.cause().because(error.reason)),
                 };
             }
         };
@@ -94,8 +100,8 @@ impl Asker {
             Ok(status) if status.incarnation == identity.incarnation => {
                 Answer::Running(identity.cluster, Box::new(status))
             }
-            Ok(_) => Answer::Silent("it has answered with two incarnations".to_owned()),
-            Err(error) => Answer::Silent(error.to_string()),
+            Ok(_) => Answer::Silent(Cause::Other.because("it has answered with two incarnations")),
+            Err(error) => Answer::Silent(error.cause().because(error)),
         }
     }
 
@@ -138,9 +144,10 @@ pub(super) async fn request<T: DeserializeOwned>(
     (kind, form): (Kind, u32),
     body: &(impl Serialize + Sync),
     patience: Duration,
-) -> Result<Result<T, Failure>, String> {
-    let request =
-        protocol::encode_request_for(form, kind, Some(body)).map_err(|error| error.to_string())?;
+) -> Result<Result<T, Failure>, Reason> {
+    let request = protocol::encode_request_for(form, kind, Some(body))
+        .map_err(|error| Cause::Other.because(error))?;
     let response = connector.call(node, request, patience).await;
-    read_response(node, &response.map_err(|error| error.to_string())?)
+    let response = response.map_err(|error| error.cause().because(error))?;
+    read_response(node, &response).map_err(|problem| Cause::Other.because(problem))
 }

@@ -74,9 +74,7 @@ impl Found {
         };
         if env.run(Job::OpenStorage, list).await?.iter().any(|name| name == IDENTITY) {
             if is_first_start {
-                let problem = "it is a data directory already; restart the node with this data \
-                               (`Begin::Again`), or choose an empty directory";
-                return Err(StorageError::refused(path, problem));
+                return Err(super::super::data_dir::has_data(path));
             }
             super::import::import(env, &*factory).await?;
         }

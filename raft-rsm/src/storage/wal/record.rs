@@ -20,7 +20,7 @@
 //! ```
 //!
 //! Padding extends a record to whole blocks (`append.rs` says why). It follows the record's last value in postcard,
-//! where every release ignores further bytes. A write without a reset or a compaction has no such value, so it gets a
+//! where a reader ignores further bytes. A write without a reset or a compaction has no such value, so it gets a
 //! *filler*: a compaction up to the start of the log, which changes nothing. A filler's padding begins with the
 //! byte 1. In a reused file, the padding of the state begins with the checksum (4) of each old block: see
 //! `old_bytes.rs`. All other bytes of padding are zeroes.

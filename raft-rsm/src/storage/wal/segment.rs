@@ -34,6 +34,7 @@ use super::super::log_state::LogState;
 use super::file_check::LastRecord;
 use super::record::encode_state;
 use super::spare::Filled;
+use crate::error::Cause;
 use crate::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::Runtime;
 
@@ -210,7 +211,7 @@ fn decode_header(
         let problem = format!(
             "it is the log of another data directory; put the log of this one back, or {JOIN_AGAIN}"
         );
-        return Err(StorageError::refused(path, problem));
+        return Err(StorageError::unsuitable(path, Cause::LostData, problem));
     }
     Ok(SegmentHeader { number, first_sequence: field(), salt: field() })
 }

@@ -41,14 +41,20 @@ struct Store {
 
 impl Rows {
     fn read(self, row: &[u8]) -> Item {
-        if self.have_versions { decode_row(row) } else { postcard::from_bytes(row) }.unwrap()
+        if self.have_versions {
+            decode_row(row).unwrap()
+        } else {
+            postcard::from_bytes(row).unwrap()
+        }
     }
 }
 
 impl Store {
     fn add(&mut self, item: &Item) {
         let Rows { have_versions, are_read_back } = self.rows;
-        let row = if have_versions { encode_row(item) } else { postcard::to_stdvec(item) }.unwrap();
+        let row =
+            if have_versions { encode_row(item).ok() } else { postcard::to_stdvec(item).ok() }
+                .unwrap();
         self.tables.total += if are_read_back { self.rows.read(&row).pieces } else { item.pieces };
         self.tables.items.push(row);
     }

@@ -7,7 +7,8 @@ use raft_core::{
 };
 
 use super::{ONE, THREE, TWO};
-use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::codec::peer_message::PeerMessage;
+use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 /// Returns a small packet. A check tells its packets apart by their terms.
 pub(super) fn vote(from: NodeId, to: NodeId, term: u64) -> Packet {
@@ -87,12 +88,7 @@ pub(super) fn all_kinds() -> Vec<Packet> {
         response(SnapshotStatus::Done),
         response(SnapshotStatus::Refused),
         response(SnapshotStatus::TooLong { image_bytes_max: 1 << 40 }),
-        Packet::Checksum(Checksum {
-            from: ONE,
-            to: TWO,
-            index: LogIndex(6),
-            checksum: 0x1234_5678,
-        }),
+        Packet::Peer { from: ONE, to: TWO, message: PeerMessage::Room(0x1234_5678) },
     ]);
     packets
 }

@@ -147,6 +147,7 @@ impl Caller {
         let cluster = self.given_cluster.filter(|_| lock(&self.state).book.is_plain(address));
         let (found, identity) = oneshot::channel();
         let caller = Arc::clone(self);
+        let timed_out = || format!("{address}: no answer within the deadline");
         let address = address.to_owned();
         // Dial in a spawned task, because sockets work only on the network's runtime, and any executor may
         // poll this future. The task ignores the result of `found.send`, which fails only if this call has
@@ -169,7 +170,7 @@ impl Caller {
         match within(&*self.context.runtime, deadline, identity).await {
             Some(Ok(identity)) => identity,
             Some(Err(oneshot::Canceled)) => Err(CONNECTOR_STOPS.to_owned()),
-            None => Err("no answer within the deadline".to_owned()),
+            None => Err(timed_out()),
         }
     }
 

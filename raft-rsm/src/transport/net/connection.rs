@@ -14,7 +14,7 @@ use raft_core::NodeId;
 
 use super::batch::WriteBatch;
 use super::frame::FrameDecoder;
-use super::security::{Cause, Cipher, Denial, MaybeTls};
+use super::security::{Cipher, Denial, DenialKind, MaybeTls};
 use super::socket::{ByteStream, Socket, is_timeout};
 use crate::codec::refusal::REQUIRES_TLS;
 use crate::sync::lock;
@@ -92,7 +92,7 @@ impl Connection {
         if let Some(named) = self.socket.stream.principal().filter(|it| !it.may_be_node(node)) {
             let name = Quoted(&named.name);
             let reason = format!("the stream was accepted for {name}, and not for node {node}");
-            return Err(Denial::new(Cause::Identity, reason));
+            return Err(Denial::new(DenialKind::Identity, reason));
         }
         self.authenticate(|cipher| cipher.authenticate_node(node)).map(drop)
     }
@@ -112,8 +112,7 @@ impl Connection {
         check: impl FnOnce(&mut dyn Cipher) -> Result<T, Denial>,
     ) -> Result<Option<T>, Denial> {
         if !self.is_tls() && self.tls.as_ref().is_some_and(|tls| !tls.accepts_plain()) {
-            let reason = format!("{REQUIRES_TLS}; connect with a certificate or a key");
-            return Err(Denial::new(Cause::Plain, reason));
+            return Err(Denial::new(DenialKind::Plain, REQUIRES_TLS.to_owned()));
         }
         let checked = self.cipher().map(|cipher| check(&mut **lock(cipher))).transpose()?;
         self.is_authenticated.store(true, Ordering::Relaxed);

@@ -12,19 +12,22 @@ use rustix::io::Errno;
 use super::batch::WriteBatch;
 use super::connection::Connection;
 use super::context::Context;
+use super::frame::FrameError;
 use super::frame::FrameKind;
 use super::handshake::{ANSWER_BYTES, Dialler, Hello, HelloAnswer, NoHandshake, Refusal};
 use super::reader::{FrameReader, ReadError};
 use super::runs::RunId;
-use super::security::{Cause, MaybeTls, one_line};
+use super::security::{DenialKind, MaybeTls, one_line};
 use super::socket::{Socket, is_disconnection};
-use crate::codec::refusal::{CONNECTOR_STOPS, NO_TLS, REFUSED};
+use crate::codec::refusal::{CONNECTOR_STOPS, NO_TLS, REFUSED, requires_tls};
 use crate::runtime::within;
 use crate::{Identity, with_causes};
 
 /// If a host name has several addresses, each connection attempt gets this head start before the next address
 /// is tried in parallel. RFC 8305 recommends this value.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
+
+const GIVE_KEY: &str = "; set --tls or RAFT_TLS to the key file, or to the folder of a certificate";
 
 /// A connection that this side has dialled, after a successful handshake.
 pub(crate) struct Dialled {
@@ -47,7 +50,7 @@ pub(crate) enum Failure {
     /// The node closed the connection at the start of TLS.
     NoTls,
     /// One side refused the other's certificate during the TLS handshake, or this side has no key for the address.
-    Denied(Cause),
+    Denied(DenialKind),
     /// One side refused the other after the hello.
     Refused(Refusal),
     Other,
@@ -95,7 +98,7 @@ impl DialError {
         if error.kind() != io::ErrorKind::PermissionDenied {
             return DialError::unreachable(address, error);
         }
-        DialError(Failure::Denied(Cause::Plain), format!("{address}: {}", with_causes(error)))
+        DialError(Failure::Denied(DenialKind::Plain), format!("{address}: {}", with_causes(error)))
     }
 
     fn stopped() -> DialError {
@@ -106,7 +109,14 @@ impl DialError {
         if let ReadError::Denied(denial) = &error {
             return DialError(Failure::Denied(denial.cause), format!("{address}: {denial}"));
         }
-        DialError(Failure::Other, format!("{address}: the handshake failed: {error}"))
+        let advice = match error {
+            ReadError::Frame(FrameError::Magic) => "; is this the HTTP port? Use the port of Raft",
+            ReadError::Frame(_)
+            | ReadError::BadFrame(_)
+            | ReadError::Io(_)
+            | ReadError::Denied(_) => "",
+        };
+        DialError(Failure::Other, format!("{address}: the handshake failed: {error}{advice}"))
     }
 }
 
@@ -238,7 +248,8 @@ async fn greet(
         return Err(DialError(Failure::Other, format!("{address}: {NoHandshake}")));
     };
     if let Err(refused) = verdict {
-        let text = format!("{address} {REFUSED}{refused}");
+        let advice = if requires_tls(&refused.to_string()) { GIVE_KEY } else { "" };
+        let text = format!("{address} {REFUSED}{refused}{advice}");
         return Err(DialError(Failure::Refused(refused.refusal), text));
     }
     if context.network.streams().is_none() {

@@ -7,7 +7,6 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::NodeId;
 
 use super::security::one_line;
-use crate::codec::refusal::OF_HOST;
 use crate::identity::check_any_address;
 use crate::{ClusterId, Identity, Incarnation};
 
@@ -169,7 +168,8 @@ impl Hello {
         if self.version != expected_version {
             let reason = match self.version {
                 PROTOCOL_VERSION | HOST_PROTOCOL_VERSION => {
-                    format!("a {OF_HOST} and a single node cannot be peers; check the addresses")
+                    "a host of many groups and a single node cannot be peers; check the addresses"
+                        .to_owned()
                 }
                 other => format!(
                     "protocol version {other} is not supported, this node uses {peer_version}"

@@ -18,7 +18,7 @@ use super::handshake::{
 use super::packets::receive_packets;
 use super::reader::{FrameReader, ReadError};
 use super::runs::{Connected, NO_RUN_ID, Process, RunId};
-use super::security::{Cause, Denial};
+use super::security::{Denial, DenialKind};
 use super::socket::is_disconnection;
 use crate::codec::refusal::NO_DATA;
 use crate::sync::{OnDrop, lock};
@@ -100,7 +100,7 @@ fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &Re
         }
         // The TLS code has already logged the invalid certificate.
         ReadError::Denied(_) => {}
-        ReadError::BadFrame(_) => {
+        ReadError::Frame(_) | ReadError::BadFrame(_) => {
             endpoint.context.counters.bad_frames.add(1);
             if endpoint.context.may_warn("bad frame") {
                 tracing::warn!(%me, ?from, %error, "closed the connection of {whose}");
@@ -213,7 +213,7 @@ fn authorize(
     };
     check_access(&endpoint.context, connection).map_err(|error| {
         if error.kind() == io::ErrorKind::PermissionDenied {
-            return deny(Denial::new(Cause::Plain, error.to_string()));
+            return deny(Denial::new(DenialKind::Plain, error.to_string()));
         }
         Refusal::Busy.because(format!("the node cannot check the caller's user: {error}"))
     })?;

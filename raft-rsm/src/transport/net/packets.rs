@@ -10,8 +10,8 @@ use raft_core::{Envelope, Message, NodeId};
 use super::batch::WriteBatch;
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameKind, GOODBYE};
-use super::groups::is_beat;
 use super::reader::{FrameReader, ReadError};
+use crate::codec::host_message::HostMessage;
 use crate::codec::packet_codec::decode_packet;
 use crate::identity::GroupId;
 use crate::transport::Packet;
@@ -73,7 +73,7 @@ pub(super) async fn receive_packets(
                 if needs_heartbeat_response(&packet) {
                     heartbeat = Some((group, packet.clone(), runtime.now()));
                 }
-                if is_beat(group, &packet) {
+                if matches!(packet, Packet::Host { message: HostMessage::Beat { .. }, .. }) {
                     beat = Some((group, packet.clone(), runtime.now()));
                 }
                 was_chunk = matches!(&packet, Packet::SnapshotChunk(it) if !it.data.is_empty());

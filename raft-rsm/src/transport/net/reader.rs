@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::connection::Connection;
 use super::context::Context;
-use super::frame::{Frame, FrameDecoder, FrameKind};
+use super::frame::{Frame, FrameDecoder, FrameError, FrameKind};
 use super::handshake::HANDSHAKE_BODY_BYTES_MAX;
 use super::security::{Denial, one_line};
 use super::socket::is_timeout;
@@ -19,7 +19,9 @@ pub(crate) enum ReadError {
     Io(io::Error),
     #[error(transparent)]
     Denied(Denial),
-    /// A frame is damaged, or cannot be handled.
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    /// A frame cannot be handled.
     #[error("{0}")]
     BadFrame(String),
 }
@@ -93,7 +95,7 @@ impl FrameReader {
 
     /// Returns the next frame if it has arrived completely.
     pub(crate) fn buffered(&mut self) -> Result<Option<Frame>, ReadError> {
-        let frame = self.decoder.next_frame().map_err(ReadError::bad_frame)?;
+        let frame = self.decoder.next_frame()?;
         Ok(frame.inspect(|_| self.context.counters.frames_in.add(1)))
     }
 

@@ -22,7 +22,7 @@ use super::groups::shares::Load;
 use super::groups::shares::Shares;
 use super::queue::{BatchQueue, PushError};
 use super::reader::{FrameReader, ReadError};
-use super::security::{Cause, Denial};
+use super::security::{Denial, DenialKind};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::Principal;
 use crate::identity::GroupId;
@@ -218,7 +218,7 @@ impl Requests {
             };
             if let Err(reason) = delivery.service.call_as(client, body, reply) {
                 self.context
-                    .report(&Denial::new(Cause::Role, reason), reader.connection.peer_address);
+                    .report(&Denial::new(DenialKind::Role, reason), reader.connection.peer_address);
             }
         }
     }

@@ -55,7 +55,7 @@ pub(crate) trait Security: Send + Sync {
     fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial>;
 
     /// Counts a denial without logging it.
-    fn count(&self, cause: Cause);
+    fn count(&self, cause: DenialKind);
 
     /// Counts a denial. Also logs it, unless the same denial was logged recently.
     fn report(&self, denial: &Denial, from: Option<SocketAddr>);
@@ -87,13 +87,13 @@ pub(crate) trait Cipher: Send {
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{reason}")]
 pub(crate) struct Denial {
-    pub(crate) cause: Cause,
+    pub(crate) cause: DenialKind,
     /// One line of text.
     pub(crate) reason: String,
 }
 
 impl Denial {
-    pub(crate) fn new(cause: Cause, reason: impl AsRef<str>) -> Denial {
+    pub(crate) fn new(cause: DenialKind, reason: impl AsRef<str>) -> Denial {
         Denial { cause, reason: one_line(reason.as_ref()) }
     }
 }
@@ -112,7 +112,7 @@ pub(crate) fn one_line(text: &str) -> String {
 
 /// The kind of a [`Denial`]. The status counts the denials of each kind.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum DenialKind {
     Plain,
     Expired,
     Revoked,
@@ -125,33 +125,33 @@ pub(crate) enum Cause {
     Handshake,
 }
 
-impl Cause {
-    pub(crate) const ALL: [Cause; 10] = [
-        Cause::Plain,
-        Cause::Expired,
-        Cause::Revoked,
-        Cause::Authority,
-        Cause::HostName,
-        Cause::Cluster,
-        Cause::Identity,
-        Cause::Role,
-        Cause::Unsupported,
-        Cause::Handshake,
+impl DenialKind {
+    pub(crate) const ALL: [DenialKind; 10] = [
+        DenialKind::Plain,
+        DenialKind::Expired,
+        DenialKind::Revoked,
+        DenialKind::Authority,
+        DenialKind::HostName,
+        DenialKind::Cluster,
+        DenialKind::Identity,
+        DenialKind::Role,
+        DenialKind::Unsupported,
+        DenialKind::Handshake,
     ];
 
     /// Returns the key in [`TlsStatus::refused`].
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Cause::Plain => "plain",
-            Cause::Expired => "expired",
-            Cause::Revoked => "revoked",
-            Cause::Authority => "authority",
-            Cause::HostName => "host_name",
-            Cause::Cluster => "cluster",
-            Cause::Identity => "identity",
-            Cause::Role => "role",
-            Cause::Unsupported => "unsupported",
-            Cause::Handshake => "handshake",
+            DenialKind::Plain => "plain",
+            DenialKind::Expired => "expired",
+            DenialKind::Revoked => "revoked",
+            DenialKind::Authority => "authority",
+            DenialKind::HostName => "host_name",
+            DenialKind::Cluster => "cluster",
+            DenialKind::Identity => "identity",
+            DenialKind::Role => "role",
+            DenialKind::Unsupported => "unsupported",
+            DenialKind::Handshake => "handshake",
         }
     }
 }

@@ -12,7 +12,7 @@ use super::x509::Fields;
 use super::{Roles, key, unsupported};
 use crate::Principal;
 use crate::panics::catch;
-use crate::transport::net::security::{Cause, Denial};
+use crate::transport::net::security::{Denial, DenialKind};
 
 /// The verified certificate of a client: see [`super::Tls::roles`].
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ impl Claim<'_> {
 
 impl<'a> Certificate<'a> {
     fn first_of(chain: &'a [CertificateDer<'a>]) -> Result<Certificate<'a>, Denial> {
-        let missing = || Denial::new(Cause::Identity, "the other side has no certificate");
+        let missing = || Denial::new(DenialKind::Identity, "the other side has no certificate");
         let der = chain.first().ok_or_else(missing)?;
         let parsed = EndEntityCert::try_from(der).map_err(|error| {
             let (cause, problem) = of_webpki(&error);
@@ -76,7 +76,7 @@ impl<'a> Certificate<'a> {
                 "the certificate belongs to the cluster {cluster:?}, not to {:?}",
                 clusters.join(", ")
             );
-            return Err(Denial::new(Cause::Cluster, reason));
+            return Err(Denial::new(DenialKind::Cluster, reason));
         }
         Ok(ours)
     }
@@ -112,7 +112,7 @@ pub(super) fn check_node(
         "node {node} has {shown}, but needs one with the URI raft://{}/node/{node}, or a cluster key",
         clusters.first().map_or("CLUSTER", String::as_str)
     );
-    Err(Denial::new(Cause::Identity, reason))
+    Err(Denial::new(DenialKind::Identity, reason))
 }
 
 /// Returns the client that owns the certificate.
@@ -132,12 +132,12 @@ pub(super) fn client(
     certificate.principal =
         claims.iter().find_map(|claim| Some(Principal::new(claim.name, claim.role.parse().ok()?)));
     let principal = catch("the function for roles", || roles(&certificate));
-    principal.map_err(|problem| Denial::new(Cause::Role, problem))?.ok_or_else(|| {
+    principal.map_err(|problem| Denial::new(DenialKind::Role, problem))?.ok_or_else(|| {
         let reason = format!(
             "{} has no role here; by default, the URI raft://CLUSTER/ROLE/NAME grants one",
             describe(chain)
         );
-        Denial::new(Cause::Role, reason)
+        Denial::new(DenialKind::Role, reason)
     })
 }
 

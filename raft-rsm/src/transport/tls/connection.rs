@@ -17,7 +17,7 @@ use crate::Principal;
 use crate::addresses::host_in;
 use crate::sync::lock;
 use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
-use crate::transport::net::security::{Cause, Cipher, Denial, Security};
+use crate::transport::net::security::{Cipher, Denial, DenialKind, Security};
 
 /// How long a connection may still carry data after the other side's certificate has become invalid. If the
 /// other side already has a new certificate, it can use this time to move its requests to a new connection.
@@ -124,7 +124,7 @@ impl TlsConnection {
 pub(super) fn host_of(address: &str) -> Result<ServerName<'static>, Denial> {
     let host = host_in(address);
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        Denial::new(Cause::HostName, format!("no certificate can name the host {host:?}"))
+        Denial::new(DenialKind::HostName, format!("no certificate can name the host {host:?}"))
     })
 }
 

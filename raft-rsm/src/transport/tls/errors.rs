@@ -9,7 +9,7 @@ use rustls::{
 };
 
 use super::unsupported;
-use crate::transport::net::security::{Cause, Denial};
+use crate::transport::net::security::{Denial, DenialKind};
 
 /// Why a file or a certificate cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,19 +71,19 @@ pub(super) fn explain(error: &Error, theirs: &str) -> Denial {
                 }
                 _ => "has not signed the list of its name in ca.crl; replace this list",
             };
-            (Cause::Authority, format!("the authority of {theirs} {problem}"))
+            (DenialKind::Authority, format!("the authority of {theirs} {problem}"))
         }
         Error::AlertReceived(alert) => match of_alert(*alert) {
             Some((cause, problem)) => {
                 (cause, format!("the other side says that our certificate {problem}"))
             }
             None => (
-                Cause::Handshake,
+                DenialKind::Handshake,
                 format!("the other side has ended TLS with the alert {alert:?}; see its log"),
             ),
         },
         Error::NoCertificatesPresented => (
-            Cause::Identity,
+            DenialKind::Identity,
             "the other side has no certificate, or none with a supported key".to_owned(),
         ),
         Error::PeerIncompatible(
@@ -91,34 +91,37 @@ pub(super) fn explain(error: &Error, theirs: &str) -> Denial {
             | PeerIncompatible::Tls12NotOfferedOrEnabled
             | PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
-        ) => (Cause::Handshake, "the other side does not offer TLS 1.3; update it".to_owned()),
-        _ => (Cause::Handshake, format!("TLS failed: {error}")),
+        ) => (DenialKind::Handshake, "the other side does not offer TLS 1.3; update it".to_owned()),
+        _ => (DenialKind::Handshake, format!("TLS failed: {error}")),
     };
     Denial::new(cause, reason)
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other errors mean a malformed certificate")]
-fn of_certificate(invalid: &Invalid) -> (Cause, String) {
+fn of_certificate(invalid: &Invalid) -> (DenialKind, String) {
     let (cause, problem) = match invalid {
         Invalid::Expired | Invalid::ExpiredContext { .. } => {
-            (Cause::Expired, "has expired, or an intermediate certificate has; renew it")
+            (DenialKind::Expired, "has expired, or an intermediate certificate has; renew it")
         }
         Invalid::NotValidYet | Invalid::NotValidYetContext { .. } => {
-            (Cause::Expired, "is not valid yet; compare the clocks")
+            (DenialKind::Expired, "is not valid yet; compare the clocks")
         }
-        Invalid::Revoked => (Cause::Revoked, REVOKED),
-        Invalid::UnknownIssuer => (Cause::Authority, UNTRUSTED),
+        Invalid::Revoked => (DenialKind::Revoked, REVOKED),
+        Invalid::UnknownIssuer => (DenialKind::Authority, UNTRUSTED),
         // The crate `ring` also reports a key that is too short as a bad signature.
         Invalid::BadSignature => (
-            Cause::Authority,
+            DenialKind::Authority,
             "is not signed by the authority of that name in ca.crt, or relies on an RSA key below 2048 bits; compare ca.crt on both sides",
         ),
         Invalid::InvalidPurpose | Invalid::InvalidPurposeContext { .. } => {
-            (Cause::Identity, PURPOSE)
+            (DenialKind::Identity, PURPOSE)
         }
         Invalid::NotValidForNameContext { expected, .. } => {
             let host = expected.to_str();
-            return (Cause::HostName, format!("does not name the host {host:?} in subjectAltName"));
+            return (
+                DenialKind::HostName,
+                format!("does not name the host {host:?} in subjectAltName"),
+            );
         }
         Invalid::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => {
             // This error has two possible causes. Either a certificate is signed with an unsupported
@@ -126,7 +129,7 @@ fn of_certificate(invalid: &Invalid) -> (Cause, String) {
             // certificate's own key, and that key is unsupported.
             let problem = unsupported::signature(signature_algorithm_id);
             let other = || format!("has a key that is not supported; {}", unsupported::KEYS);
-            return (Cause::Unsupported, problem.unwrap_or_else(other));
+            return (DenialKind::Unsupported, problem.unwrap_or_else(other));
         }
         Invalid::UnsupportedSignatureAlgorithmForPublicKeyContext {
             public_key_algorithm_id: id,
@@ -135,70 +138,71 @@ fn of_certificate(invalid: &Invalid) -> (Cause, String) {
             let kind = unsupported::kind_of_key(id);
             let remedy = unsupported::KEYS;
             return (
-                Cause::Unsupported,
+                DenialKind::Unsupported,
                 format!("relies on {kind}, which is not supported; {remedy}"),
             );
         }
         Invalid::Other(other) => {
-            other.0.downcast_ref().map_or((Cause::Handshake, MALFORMED), of_webpki)
+            other.0.downcast_ref().map_or((DenialKind::Handshake, MALFORMED), of_webpki)
         }
-        _ => (Cause::Handshake, MALFORMED),
+        _ => (DenialKind::Handshake, MALFORMED),
     };
     (cause, problem.to_owned())
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other errors mean a malformed certificate")]
-pub(super) fn of_webpki(error: &webpki::Error) -> (Cause, &'static str) {
+pub(super) fn of_webpki(error: &webpki::Error) -> (DenialKind, &'static str) {
     use webpki::Error;
     match error {
         // `openssl req -x509` marks a certificate as an authority by default.
         Error::CaUsedAsEndEntity => (
-            Cause::Authority,
+            DenialKind::Authority,
             "is marked as an authority, since it lacks CA:FALSE; issue it with this constraint",
         ),
         Error::EndEntityUsedAsCa => (
-            Cause::Authority,
+            DenialKind::Authority,
             "has an intermediate certificate that is no authority; issue that one with CA:TRUE",
         ),
         Error::PathLenConstraintViolated | Error::MaximumPathDepthExceeded => (
-            Cause::Authority,
+            DenialKind::Authority,
             "has more intermediate certificates than a pathlen constraint allows, or more than six; shorten its chain",
         ),
         Error::NameConstraintViolation => (
-            Cause::Authority,
+            DenialKind::Authority,
             "does not pass the name constraints of its authority; they must permit its hosts, and constraints on URIs or directory names are not supported",
         ),
-        Error::MalformedNameConstraint | Error::InvalidNetworkMaskConstraint => {
-            (Cause::Authority, "has an authority with malformed name constraints; correct them")
-        }
-        Error::EmptyEkuExtension => (Cause::Identity, PURPOSE),
+        Error::MalformedNameConstraint | Error::InvalidNetworkMaskConstraint => (
+            DenialKind::Authority,
+            "has an authority with malformed name constraints; correct them",
+        ),
+        Error::EmptyEkuExtension => (DenialKind::Identity, PURPOSE),
         Error::UnsupportedCriticalExtension => (
-            Cause::Unsupported,
+            DenialKind::Unsupported,
             "relies on a critical extension that is not supported, such as certificatePolicies; do not mark it as critical",
         ),
         Error::UnsupportedCertVersion => (
-            Cause::Unsupported,
+            DenialKind::Unsupported,
             "relies on X.509 version 1, which is not supported; issue version 3, with the extension subjectAltName",
         ),
-        _ => (Cause::Handshake, MALFORMED),
+        _ => (DenialKind::Handshake, MALFORMED),
     }
 }
 
 /// Returns what an alert says about our certificate, if anything.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other alerts concern no certificate")]
-fn of_alert(alert: Alert) -> Option<(Cause, &'static str)> {
+fn of_alert(alert: Alert) -> Option<(DenialKind, &'static str)> {
     Some(match alert {
-        Alert::CertificateExpired => (Cause::Expired, "has expired, or is not valid yet"),
-        Alert::CertificateRevoked => (Cause::Revoked, REVOKED),
-        Alert::UnknownCA => (Cause::Authority, UNTRUSTED),
+        Alert::CertificateExpired => (DenialKind::Expired, "has expired, or is not valid yet"),
+        Alert::CertificateRevoked => (DenialKind::Revoked, REVOKED),
+        Alert::UnknownCA => (DenialKind::Authority, UNTRUSTED),
         Alert::DecryptError => (
-            Cause::Authority,
+            DenialKind::Authority,
             "has a signature that it cannot verify; compare ca.crt on both sides, and see its log",
         ),
-        Alert::UnsupportedCertificate => (Cause::Identity, PURPOSE),
-        Alert::CertificateUnknown => (Cause::Handshake, "is unusable; its log has the reason"),
+        Alert::UnsupportedCertificate => (DenialKind::Identity, PURPOSE),
+        Alert::CertificateUnknown => (DenialKind::Handshake, "is unusable; its log has the reason"),
         Alert::BadCertificate => {
-            (Cause::HostName, "does not name the host that was dialled, or is malformed")
+            (DenialKind::HostName, "does not name the host that was dialled, or is malformed")
         }
         _ => return None,
     })

@@ -20,7 +20,7 @@ use super::errors::{TlsError, explain, is_final};
 use super::files::{CERTIFICATE, Files, file_of};
 use super::x509::Fields;
 use super::{certificate, unsupported};
-use crate::transport::net::security::{Cause, Denial};
+use crate::transport::net::security::{Denial, DenialKind};
 
 /// The node that uses the certificate.
 pub(super) struct Owner {
@@ -100,12 +100,12 @@ impl Credentials {
         let is_no_worse = match (old.trial(side).err().map(|old| old.denial.cause), denial.cause) {
             // A revocation list must take effect even if it revokes this side's own certificate, because it may
             // revoke other certificates too.
-            (_, Cause::Revoked) if !is_renewed => true,
+            (_, DenialKind::Revoked) if !is_renewed => true,
             // Accept the replacement for an expired certificate even if its authority is not in `ca.crt`,
             // because a client's `ca.crt` need not contain the client's own authority. Comparing the two
             // causes would not work here: even if the old certificate's authority is missing too, rustls
             // reports only the expiry.
-            (Some(Cause::Expired), Cause::Authority) => is_renewed,
+            (Some(DenialKind::Expired), DenialKind::Authority) => is_renewed,
             (before, now) => before == Some(now),
         };
         if is_no_worse { Ok(()) } else { Err(denial) }
@@ -122,7 +122,7 @@ impl Credentials {
         let denial = explain(&error, &name);
         // With `Accepting(None)`, the handshake uses a placeholder as the host name, so a mismatch of the
         // name is no failure. rustls checks the name last, so this error also shows that the chain is valid.
-        if denial.cause == Cause::HostName && matches!(side, Side::Accepting(None)) {
+        if denial.cause == DenialKind::HostName && matches!(side, Side::Accepting(None)) {
             return Ok(());
         }
         let mut chain = Fields::of_all(&self.chain);
@@ -133,7 +133,9 @@ impl Credentials {
         }
         let authorities = Fields::of_all(&self.authorities);
         Err(match unsupported::in_chain(&chain, &authorities, name) {
-            Some(part) => Failure { denial: Denial::new(Cause::Unsupported, part), is_final: true },
+            Some(part) => {
+                Failure { denial: Denial::new(DenialKind::Unsupported, part), is_final: true }
+            }
             None => Failure { denial, is_final: is_final(&error) },
         })
     }

@@ -11,7 +11,19 @@ use super::moves::{Likeness, Side, find_move, likeness};
 #[derive(Copy, Clone, PartialEq)]
 pub(super) enum Subject {
     Commands,
+    /// Requests or results between a client and a node.
+    Messages,
     State,
+}
+
+impl Subject {
+    /// Returns the words that come before a value in a description.
+    fn article(self) -> &'static str {
+        match self {
+            Subject::Commands | Subject::State => "a stored",
+            Subject::Messages => "a",
+        }
+    }
 }
 
 pub(super) fn compare<'s>(old: Form<'s>, new: Form<'s>, subject: Subject) -> Changes {
@@ -26,6 +38,7 @@ fn one_way<'s>(old: Form<'s>, new: Form<'s>, subject: Subject) -> Changes {
     let mut comparison = Comparison {
         old,
         new,
+        article: subject.article(),
         allows_resizing: false,
         pending: VecDeque::new(),
         seen: BTreeSet::new(),
@@ -57,6 +70,7 @@ enum Contents {
 struct Comparison<'s> {
     old: Form<'s>,
     new: Form<'s>,
+    article: &'static str,
     /// Whether an added or removed field is left for decoding to find. This holds within the collections and enums
     /// of a state. After a refused snapshot, the user may have to remove `skip_deserializing` there. That looks
     /// like an inserted field, but the older image contains no value of the struct.
@@ -98,8 +112,8 @@ impl<'s> Comparison<'s> {
         if self.changes.misread.is_none() {
             let before = Side::new(self.old, &old.labels, old.values.len());
             let after = Side::new(self.new, &new.labels, new.values.len());
-            self.changes.misread =
-                find_move(before, after).or_else(|| find_swapped_items(&old, &new));
+            self.changes.misread = find_move(before, after, self.article)
+                .or_else(|| find_swapped_items(&old, &new, self.article));
         }
         for (old, new) in old.values.into_iter().zip(new.values) {
             if !self.values(old, new) {
@@ -152,7 +166,8 @@ impl<'s> Comparison<'s> {
     /// Returns whether the following values can still be compared by their positions.
     fn values(&mut self, old: Value<'s>, new: Value<'s>) -> bool {
         let kinds = [old.node.kind, new.node.kind];
-        let changed = || retyped(old, new);
+        let article = self.article;
+        let changed = || retyped(old, new, article);
         match kinds.map(Encoding::of) {
             [Encoding::Unknown, _] | [_, Encoding::Unknown] => {}
             [Encoding::Cbor, Encoding::Cbor] => self.compare_later(Contents::Wrapped, old, new),
@@ -221,7 +236,8 @@ impl<'s> Comparison<'s> {
         let [old_count, new_count] = [old.node, new.node].map(variant_count);
         if self.changes.misread.is_none() {
             let before = Side::new(self.old, &old_labels, old_count);
-            self.changes.misread = find_move(before, Side::new(self.new, &new_labels, new_count));
+            self.changes.misread =
+                find_move(before, Side::new(self.new, &new_labels, new_count), self.article);
         }
         if let Some(added) = new_labels.get(old_count) {
             self.changes.grown.get_or_insert_with(|| format!("the variant {} is new", added.place));
@@ -284,7 +300,7 @@ impl<'s> Comparison<'s> {
             {
                 let name = new_parts[at].name();
                 self.changes.misread.get_or_insert_with(|| {
-                    format!("a stored {place} would be lost, because `SelfDescribing` stores names, and the field is now called `{name}`")
+                    format!("{} {place} would be lost, because `SelfDescribing` stores names, and the field is now called `{name}`", self.article)
                 });
             }
         }
@@ -297,8 +313,8 @@ impl<'s> Comparison<'s> {
     }
 }
 
-fn retyped(old: Value<'_>, new: Value<'_>) -> String {
-    format!("a stored {} of type `{}` would be read as `{}`", old.place, old.node, new.node)
+fn retyped(old: Value<'_>, new: Value<'_>, article: &str) -> String {
+    format!("{article} {} of type `{}` would be read as `{}`", old.place, old.node, new.node)
 }
 
 fn wraps_string<'s>(form: Form<'s>, value: Value<'s>) -> bool {
@@ -308,7 +324,7 @@ fn wraps_string<'s>(form: Form<'s>, value: Value<'s>) -> bool {
 }
 
 /// Finds values without names that have exchanged their types, such as the key and the value of a map.
-fn find_swapped_items<'s>(old: &Layout<'s>, new: &Layout<'s>) -> Option<String> {
+fn find_swapped_items<'s>(old: &Layout<'s>, new: &Layout<'s>, article: &str) -> Option<String> {
     let [old_fields, new_fields] = [old, new].map(|layout| -> BTreeSet<usize> {
         let fields =
             layout.labels.iter().filter(|it| it.kind == LabelKind::Field && it.span.len() == 1);
@@ -327,5 +343,5 @@ fn find_swapped_items<'s>(old: &Layout<'s>, new: &Layout<'s>) -> Option<String> 
     });
     let first = *changed.first().filter(|_| before == after)?;
     let (old, new) = (old.values[first], new.values[first]);
-    Some(format!("the `{}` in a stored {} would be read as `{}`", old.node, old.place, new.node))
+    Some(format!("the `{}` in {article} {} would be read as `{}`", old.node, old.place, new.node))
 }

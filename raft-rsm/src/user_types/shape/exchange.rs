@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::CommandShapes;
+use super::compare::Subject;
 use crate::StateMachine;
 use crate::runtime::random::hash;
 use crate::sync::lock;
@@ -101,14 +102,14 @@ impl ExchangeShapes {
     /// result. Shapes that do not decode count as unknown.
     pub(crate) fn misreading(&self, encoded: &[u8]) -> Option<String> {
         let node: Pair = postcard::from_bytes(encoded).unwrap_or_default();
-        let by_node = node.request.changes_since(&self.pair.request).misread;
+        let by_node = node.request.compare_with(&self.pair.request, Subject::Messages).misread;
         let (reader, place) = match by_node {
             Some(place) => ("the node would misread the request", place),
             None => (
                 "the client would misread the result",
-                self.pair.result.changes_since(&node.result).misread?,
+                self.pair.result.compare_with(&node.result, Subject::Messages).misread?,
             ),
         };
-        Some(format!("{reader}: {}", place.replace("a stored ", "a ")))
+        Some(format!("{reader}: {place}"))
     }
 }

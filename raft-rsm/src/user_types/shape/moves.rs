@@ -98,7 +98,11 @@ impl<'l, 's> Side<'l, 's> {
 }
 
 /// Describes the first move.
-pub(super) fn find_move<'s>(mut old: Side<'_, 's>, mut new: Side<'_, 's>) -> Option<String> {
+pub(super) fn find_move<'s>(
+    mut old: Side<'_, 's>,
+    mut new: Side<'_, 's>,
+    article: &str,
+) -> Option<String> {
     let mut displaced = match_names(&mut old, &mut new)?;
     displaced.sort_by_key(|(from, to)| {
         let (from, to) = (&old.labels[*from], &new.labels[*to]);
@@ -111,8 +115,8 @@ pub(super) fn find_move<'s>(mut old: Side<'_, 's>, mut new: Side<'_, 's>) -> Opt
         .find(|(from, to)| !is_reused(&old, from, &new, to))?;
 
     let stored = |label: &Label<'_>| match label.kind {
-        LabelKind::Field | LabelKind::Variant => format!("a stored {}", label.place),
-        LabelKind::Type => format!("the `{}` in a stored {}", label.names.join("|"), label.place),
+        LabelKind::Field | LabelKind::Variant => format!("{article} {}", label.place),
+        LabelKind::Type => format!("the `{}` in {article} {}", label.names.join("|"), label.place),
     };
     let at_old_position = new.any_replacement(from).map(|read| (from, read));
     let at_new_position = old.any_replacement(to).map(|written| (written, to));

@@ -10,12 +10,13 @@ use futures::future::{join_all, pending};
 use futures::{FutureExt, StreamExt};
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
 use raft_rsm::storage::MemoryStorage;
+use raft_rsm::testing::{NumberedCommands, SessionRequest};
 use raft_rsm::transport::memory::MemoryConnector;
 use raft_rsm::transport::{CallError, Connector};
 use raft_rsm::wire::{Request, read_request};
 use raft_rsm::{
     ClientError, Forwarding, IN_FLIGHT_MAX, MembershipChange, Options, ProposeError, Raft, Runtime,
-    Session, SessionId, SessionRequest, Uncertain,
+    Session, SessionId, Uncertain,
 };
 use test_cluster::{Command, Counter, MemoryCluster, On};
 
@@ -429,7 +430,10 @@ fn session_ends_at_once_when_its_node_stops(runtime: On) {
     assert!(commands.iter_mut().all(|command| command.now_or_never().is_none()));
     pair.cluster.as_time_flies(pair.learner.shutdown());
 
-    let stopped = Err(ClientError::Unavailable { reason: "the node has stopped".to_owned() });
+    let stopped = Err(ClientError::Unavailable {
+        reason: "the node has stopped".to_owned(),
+        cause: raft_rsm::Cause::Other,
+    });
     assert_eq!(pair.cluster.block_on(commands.pop().unwrap()), stopped, "it was never sent");
     for sent in pair.cluster.block_on(join_all(commands)) {
         assert!(matches!(sent, Err(ClientError::Maybe { .. })), "{sent:?}");

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use raft_rsm::raft_core::{Configuration, Member, NodeId};
+use raft_rsm::testing::NumberedCommands;
 use raft_rsm::{
     Consistency, MembershipChange, MembershipError, ProposeError, QueryError, Remembered,
     SnapshotError,

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use raft_rsm::ClientError::{Maybe, Refused, SessionExpired, TooLarge, Unavailable};
 use raft_rsm::transport::memory::Faults;
-use raft_rsm::{Client, ClientError, NodeId, Options, Session};
+use raft_rsm::{Client, ClientError, NodeId, Session};
 use test_cluster::simulated::runtime as simulated_clock;
 use test_cluster::{
     Command, Counter, Loses, Lossy, MemoryCluster, On, patient_client, slow_to_elect,
@@ -21,18 +21,9 @@ use crate::runtimes::on_each_runtime;
 on_each_runtime! {
     order_survives_refusals_for_overload
     short_commands_do_not_overtake_large_ones
-    order_holds_while_the_version_is_held_back
     refused_command_fails_alone
     query_sees_earlier_commands_and_no_later_one
     stopped_node_ends_all_calls
-}
-
-/// Returns three nodes that all know that rounds are allowed.
-fn start(runtime: On, change: fn(&mut Options)) -> MemoryCluster {
-    let cluster = MemoryCluster::with(3, runtime, change);
-    let takes_rounds = |id: &NodeId| cluster.status(*id).library_version >= 4;
-    cluster.eventually("version 4", || cluster.replicas.keys().all(takes_rounds));
-    cluster
 }
 
 fn at_follower(cluster: &MemoryCluster) -> Session<Counter> {
@@ -73,7 +64,7 @@ fn pipeline(cluster: &MemoryCluster, session: &Session<Counter>, count: u64) {
 fn order_survives_losses_restarts_and_dropped_futures() {
     const COUNT: u64 = 3000;
     for at in 0..3 {
-        let mut cluster = start(simulated_clock(), |it| it.request_timeout *= 10);
+        let mut cluster = MemoryCluster::with(3, simulated_clock(), |it| it.request_timeout *= 10);
         let home = [cluster.leader(), cluster.others(cluster.leader())[0], NodeId(0)][at];
         let session = &sessions(&cluster)[at];
         let delay = Duration::from_millis(5)..Duration::from_millis(10);
@@ -105,7 +96,7 @@ fn order_survives_losses_restarts_and_dropped_futures() {
 }
 
 fn order_survives_refusals_for_overload(runtime: On) {
-    let cluster = start(runtime, |options| {
+    let cluster = MemoryCluster::with(3, runtime, |options| {
         slow_to_elect(options);
         options.requests_pending_max = 20;
     });
@@ -113,7 +104,7 @@ fn order_survives_refusals_for_overload(runtime: On) {
 }
 
 fn short_commands_do_not_overtake_large_ones(runtime: On) {
-    let cluster = start(runtime, |options| {
+    let cluster = MemoryCluster::with(3, runtime, |options| {
         slow_to_elect(options);
         options.large_command_bytes = Some(1000);
     });
@@ -125,17 +116,8 @@ fn short_commands_do_not_overtake_large_ones(runtime: On) {
     }
 }
 
-fn order_holds_while_the_version_is_held_back(runtime: On) {
-    let cluster = MemoryCluster::with(3, runtime, |options| {
-        slow_to_elect(options);
-        options.version_max = 1;
-    });
-    sessions(&cluster).iter().for_each(|session| pipeline(&cluster, session, 20));
-    assert!(cluster.status(cluster.leader()).library_version < 4);
-}
-
 fn refused_command_fails_alone(runtime: On) {
-    let cluster = start(runtime, |options| {
+    let cluster = MemoryCluster::with(3, runtime, |options| {
         slow_to_elect(options);
         options.core.limits.command_bytes_max = 1000;
     });
@@ -152,7 +134,7 @@ fn refused_command_fails_alone(runtime: On) {
 }
 
 fn query_sees_earlier_commands_and_no_later_one(runtime: On) {
-    let cluster = start(runtime, slow_to_elect);
+    let cluster = MemoryCluster::with(3, runtime, slow_to_elect);
     for (session, before) in sessions(&cluster).iter().zip([0, 70, 140]) {
         let queries = Vec::from_iter((0..10).flat_map(|_| {
             drop(increments(session, 7));
@@ -165,7 +147,7 @@ fn query_sees_earlier_commands_and_no_later_one(runtime: On) {
 
 #[test]
 fn nothing_follows_an_unknown_outcome_until_the_close() {
-    let cluster = start(simulated_clock(), |_| ());
+    let cluster = MemoryCluster::with(3, simulated_clock(), |_| ());
     let leader = cluster.leader();
     let session = cluster.raft(leader).forwarding().session().ordered();
     pipeline(&cluster, &session, 1);
@@ -186,7 +168,7 @@ fn nothing_follows_an_unknown_outcome_until_the_close() {
 
 #[test]
 fn deadline_does_not_limit_the_wait_behind_other_calls() {
-    let cluster = start(simulated_clock(), slow_to_elect);
+    let cluster = MemoryCluster::with(3, simulated_clock(), slow_to_elect);
     let delay = Duration::from_millis(50);
     cluster.set_faults(Faults { delay: delay..delay, ..Faults::none() });
     let session = cluster.patient_client(20 * delay).session().ordered();
@@ -196,7 +178,9 @@ fn deadline_does_not_limit_the_wait_behind_other_calls() {
 
 #[test]
 fn expired_session_is_replaced() {
-    let cluster = start(simulated_clock(), |it| it.session_idle_max = Duration::from_secs(2));
+    let cluster = MemoryCluster::with(3, simulated_clock(), |it| {
+        it.session_idle_max = Duration::from_secs(2)
+    });
     let open = || cluster.status(cluster.leader()).remembered.sessions.count;
     for session in sessions(&cluster) {
         pipeline(&cluster, &session, 100);
@@ -209,7 +193,7 @@ fn expired_session_is_replaced() {
 
 #[test]
 fn bursts_need_few_requests_and_one_task() {
-    let cluster = start(simulated_clock(), |_| ());
+    let cluster = MemoryCluster::with(3, simulated_clock(), |_| ());
     let requests = || cluster.network.counters(cluster.leader()).requests;
     let tasks = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&tasks);
@@ -263,7 +247,7 @@ fn caller_that_waits_for_room_may_drop_all_futures() {
 }
 
 fn stopped_node_ends_all_calls(runtime: On) {
-    let mut cluster = start(runtime, slow_to_elect);
+    let mut cluster = MemoryCluster::with(3, runtime, slow_to_elect);
     let home = cluster.others(cluster.leader())[0];
     let session = at_follower(&cluster);
     pipeline(&cluster, &session, 1);

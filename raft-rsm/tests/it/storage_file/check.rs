@@ -135,7 +135,9 @@ fn check_notices_each_removed_or_emptied_file() {
             let is_harmless = name == "data/reserve" || (name == "data/lock" && how == "emptied");
             match node.check() {
                 Ok(()) => assert!(is_harmless, "{name} {how}"),
-                Err(error) => assert!(error.to_string().contains("(`Begin::Join`)"), "{error}"),
+                Err(error) => {
+                    assert!(error.to_string().contains("let the node join again"), "{error}")
+                }
             }
         }
     }
@@ -244,7 +246,7 @@ fn start_agrees_with_inspection_for_each_lost_file() {
                     }
                     Err(error) => {
                         assert!(!is_intact, "{name} {how}: {error}");
-                        assert!(error.contains("(`Begin::Join`)"), "{name} {how}: {error}");
+                        assert!(error.contains("let the node join again"), "{name} {how}: {error}");
                         if let Err(error) = start(Begin::Join, &dir, &peer) {
                             assert!(error.contains("empty"), "{name} {how}: {error}");
                             empty(&dir);

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use raft_dashboard::hosts::{Group, counted};
+use raft_rsm::Cause;
 use raft_rsm::NodeId;
 use raft_rsm::host::{GroupError, GroupId, HostClient};
 
@@ -59,9 +60,9 @@ async fn with_leader(
                 let plain =
                     || format!("group {id} exists, but has no leader; see `group show {id}`");
                 let lack = group.lack_of_majority().filter(|_| is_late);
-                return Err(GroupError::Unavailable(lack.unwrap_or_else(plain)));
+                return Err(GroupError::Unavailable(lack.unwrap_or_else(plain), Cause::Other));
             }
-            Err(error) if is_late || !matches!(error, GroupError::Unavailable(_)) => {
+            Err(error) if is_late || !matches!(error, GroupError::Unavailable(..)) => {
                 return Err(error);
             }
             Ok(_) | Err(_) => tokio::time::sleep(ASK_AGAIN).await,

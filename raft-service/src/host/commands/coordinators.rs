@@ -60,7 +60,7 @@ impl<'a> Coordinators<'a> {
             };
             match client.visit_groups(*host, true, note).await {
                 // The other replicas have each answered command too.
-                Err(GroupError::Unavailable(_)) => {}
+                Err(GroupError::Unavailable(..)) => {}
                 listed => listed?,
             }
         }

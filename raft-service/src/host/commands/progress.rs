@@ -94,7 +94,7 @@ impl Progress {
                 let text = format!("{verb} {}", counted(done, "group"));
                 return common.print(&text, &json!({ verb.replace(' ', "_"): done }));
             }
-            Some(GroupError::Unavailable(why)) => {
+            Some(GroupError::Unavailable(why, _)) => {
                 Failure::environment(format!("{why}; run the command again to continue"))
             }
             Some(error) => error.into(),

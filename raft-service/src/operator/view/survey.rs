@@ -109,11 +109,11 @@ impl Survey {
             match (answer, id) {
                 (Ok(node), _) => found.push((id.unwrap_or(node.node), address, node)),
                 (Err(error), id) => {
-                    let runs = is_tls_refusal(&error) || has_no_data(&error.reason);
+                    let runs = is_tls_refusal(&error) || has_no_data(error.cause());
                     let failure = if runs { "" } else { "cannot reach " };
                     let node = id.map_or_else(|| "a node".to_owned(), |id| format!("node {id}"));
                     let reason = format!("{failure}{node}: {}", error.reason);
-                    let error = ClientError::Unavailable { reason };
+                    let error = ClientError::Unavailable { reason, cause: error.cause() };
                     match id {
                         Some(id) => _ = failed.insert(id, Err(error)),
                         None => silent.push((address, error)),
@@ -154,10 +154,6 @@ impl Survey {
     pub(crate) async fn test_links(&mut self) {
         let wait = self.timeout.max(LINK_WAIT_MIN);
         self.links = Links::test(&self.client, &self.statuses, wait).await;
-    }
-
-    pub(crate) async fn dial_untested_links(&mut self) {
-        self.links.dial_untested(&self.client, &self.statuses).await;
     }
 
     /// If no cluster was chosen, fetches the status of each listed node from whichever cluster it

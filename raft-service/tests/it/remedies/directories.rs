@@ -24,7 +24,7 @@ fn sole_voter_returns_once_its_directory_is_usable() {
     let list = site.first_members(1);
     fs::write(site.path("node1/identity.tmp"), "").unwrap();
     fs::create_dir(site.path("node1/log")).unwrap();
-    restart(&site).fails(2, "as for the first start: in a new cluster (--init)");
+    restart(&site).fails(2, "as for the first start; create a node with --init");
     site.launch_ready(&[1], &format!("--init --cluster {list}"));
     operate(&site, 1, "propose 5 --idempotency-key k");
 

@@ -71,7 +71,7 @@ struct Node {
 }
 
 impl Node {
-    fn new(seed: u64, library: u32) -> Node {
+    fn new(seed: u64) -> Node {
         let disk = super::disk(seed);
         disk.set_reuses_files(true);
         let runtime = Inline::new(Duration::ZERO, 1, 1);
@@ -80,13 +80,12 @@ impl Node {
         let storage = block_on(created).unwrap();
         block_on(storage.load_partial()).unwrap();
         block_on(storage.check()).unwrap();
-        storage.set_library_version(library);
         Node { disk, storage, last: 0, snapshots: BTreeMap::new() }
     }
 
     /// Returns a node with a spare snapshot and a spare segment. Its last segment is reused, and holds one entry.
     fn with_old_bytes() -> Node {
-        let mut node = Node::new(0, 4);
+        let mut node = Node::new(0);
         node.round(20).unwrap();
         node.round(0).unwrap();
         node.round(1).unwrap();
@@ -136,7 +135,7 @@ impl Node {
 
 /// Returns whether the crash came after the last change.
 fn crash_after(changes: u32, seed: u64) -> bool {
-    let mut node = Node::new(seed + u64::from(changes) * 100, 4);
+    let mut node = Node::new(seed + u64::from(changes) * 100);
     node.disk.set_destroys_sectors(seed == 0);
     node.round(11).unwrap();
     node.disk.cut_within_work(changes, Crash::PowerLost);
@@ -177,16 +176,8 @@ fn reused_files_survive_a_power_loss_at_each_change() {
 }
 
 #[test]
-fn segments_are_not_reused_before_library_version_4() {
-    let mut node = Node::new(0, 3);
-    (0..4).for_each(|_| node.round(11).unwrap());
-    let counters = node.disk.counters();
-    assert_eq!((counters.reused_segments, counters.reused_snapshots), (0, 2));
-}
-
-#[test]
 fn open_snapshot_is_not_overwritten() {
-    let mut node = Node::new(0, 4);
+    let mut node = Node::new(0);
     node.round(0).unwrap();
     let mut reader = node.storage.open_snapshot().unwrap().unwrap();
     (0..3).for_each(|_| node.round(0).unwrap());
@@ -197,7 +188,7 @@ fn open_snapshot_is_not_overwritten() {
 
 #[test]
 fn old_block_in_a_reused_snapshot_is_damage() {
-    let mut node = Node::new(0, 4);
+    let mut node = Node::new(0);
     (0..3).for_each(|_| node.round(0).unwrap());
     let first = node.snapshots.values().flatten().next().unwrap();
     let block = &first[IMAGE_BLOCK_BYTES..][..IMAGE_BLOCK_BYTES];

@@ -5,12 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raft_rsm::raft_core::Role;
+use raft_rsm::testing::PeerMessage;
+use raft_rsm::transport::Packet;
 use raft_rsm::{NodeId, StopReason};
 
 use crate::checkers::{Checker, StateMachineSafety, View};
 use crate::edited::{Conduct, Installation};
 use crate::event::Event;
-use crate::network::is_state_checksum;
 
 pub(super) const CHANGED_MACHINES: &str = "changed machines";
 
@@ -130,7 +131,7 @@ impl Node {
         };
         let conduct = self.installation.lock();
         let leads = view.node(id).is_some_and(|it| it.is_running && it.role == Role::Leader);
-        let sends_checksum = matches!(event, Event::Sent { packet, .. } if packet.from() == id && is_state_checksum(packet));
+        let sends_checksum = matches!(event, Event::Sent { packet, .. } if matches!(**packet, Packet::Peer { from, message: PeerMessage::Checksum(_), .. } if from == id));
         let offences = [
             (conduct.wrong_answers > 0, "answers a query"),
             (conduct.wrong_images > self.earlier_images && !may_store, "makes an image"),

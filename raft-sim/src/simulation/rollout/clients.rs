@@ -9,7 +9,7 @@ use raft_rsm::{ClientError, ClientOptions};
 use super::{PAUSE, Story};
 use crate::cluster::Cluster;
 use crate::edited::{Command, Swapped};
-use crate::hash_table::{HashTables, IGNORED_SINCE};
+use crate::hash_table::HashTables;
 
 impl Story {
     /// Returns the first wrong result before `end`.
@@ -46,10 +46,6 @@ impl Story {
     async fn repeat_in_other_orders(&self) -> Result<(), String> {
         for number in 0_u64.. {
             self.cluster.sleep(2 * PAUSE).await;
-            let leader = self.cluster.leader().and_then(|id| self.cluster.status(id));
-            if leader.is_none_or(|status| status.library_version < IGNORED_SINCE) {
-                continue;
-            }
             for order in 0..2 {
                 let command = Command::Unordered(HashTables::in_order(order));
                 match self.client.propose_once(&number.to_le_bytes(), &command).await {

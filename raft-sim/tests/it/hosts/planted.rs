@@ -1,8 +1,10 @@
 //! Plants errors that hosts do not tolerate. The checks must find each of them.
 
+use raft_rsm::raft_core::sleep::Signal;
 use raft_rsm::raft_core::{Envelope, Message};
+use raft_rsm::testing::{HostMessage, PeerMessage};
 use raft_rsm::transport::Packet;
-use raft_sim::hosts::{BEATS, Setup, World, run_groups};
+use raft_sim::hosts::{Setup, World, run_groups};
 use raft_sim::{disk, network};
 
 use crate::planted::search_order;
@@ -77,9 +79,11 @@ fn replica_that_does_not_catch_up_is_found() {
 
 #[test]
 fn group_that_never_sleeps_is_found() {
-    const PROMISE: u64 = 2;
     finds("does not sleep", |world| {
-        world.filter_packets(|group, packet| !matches!(packet, Packet::SnapshotResponse(it) if group == BEATS && it.transfer == PROMISE));
+        world.filter_packets(|_, packet| {
+            let Packet::Host { message, .. } = packet else { return true };
+            !matches!(message, HostMessage::Signal { signal: Signal::Promise(_), .. })
+        });
     });
 }
 
@@ -89,12 +93,11 @@ fn outvoted_replica_that_comes_back_is_found() {
         // The members compare each index only once, and do not tell a restarted replica that it was outvoted.
         let mut sent = std::collections::BTreeSet::new();
         world.filter_packets(move |group, packet| {
-            let Packet::Checksum(it) = packet else { return true };
-            match it.index.0 >> 56 {
-                _ if group == BEATS => true,
-                0 => sent.insert((group, it.from, it.to, it.index)),
-                tag => !matches!(tag, 0xf0 | 0xf1),
+            let Packet::Peer { from, to, message } = *packet else { return true };
+            if let PeerMessage::Checksum(point) = message {
+                return sent.insert((group, from, to, point.index));
             }
+            !matches!(message, PeerMessage::Restarted(_) | PeerMessage::Outvoted(_))
         });
     });
 }

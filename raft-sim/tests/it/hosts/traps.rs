@@ -322,7 +322,7 @@ fn returning_replica_of_a_destroyed_group_is_deleted() {
     with_groups(3, 2, async |world, groups| {
         for (id, restarts) in groups.iter().zip([false, true]) {
             world.isolate(ONE);
-            assert!(matches!(world.client(0).destroy(*id).await, Err(GroupError::Unavailable(_))));
+            assert!(matches!(world.client(0).destroy(*id).await, Err(GroupError::Unavailable(..))));
             world.assert_only_on(*id, &[ONE]);
             if restarts {
                 world.ids.iter().for_each(|host| world.crash(*host, Crash::PowerLost));

@@ -91,7 +91,10 @@ fn session_waits_for_the_cluster_and_ends_with_its_node() {
     // The restart needs the lock of the directory.
     site.restart(1);
     let reason = "the node has stopped".to_owned();
-    assert_eq!(block_on(session.propose(&1)), Err(ClientError::Unavailable { reason }));
+    assert_eq!(
+        block_on(session.propose(&1)),
+        Err(ClientError::Unavailable { reason, cause: raft_rsm::Cause::Other })
+    );
     for (raft, sum) in site.nodes.values().zip(6..) {
         assert_eq!(block_on(raft.forwarding().session().propose(&1)), Ok(sum));
     }

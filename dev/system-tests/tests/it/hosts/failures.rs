@@ -158,7 +158,7 @@ fn locate_tells_why_a_group_is_missing() {
     block_on(client.destroy(TWO)).unwrap();
     site.stop(2);
     assert_eq!(block_on(client.locate(TWO)), Err(GroupError::Destroyed(TWO)));
-    assert!(matches!(block_on(client.locate(ONE)), Err(GroupError::Unavailable(_))));
+    assert!(matches!(block_on(client.locate(ONE)), Err(GroupError::Unavailable(..))));
 }
 
 /// Each command that is not empty waits for the gate.

@@ -1,4 +1,4 @@
-//! A new cluster has the latest version of the library before its first command, unless `version_max` holds it at 3.
+//! A new cluster has the latest version of the library before its first command.
 
 use raft_rsm::{Begin, Context, StateMachine, block_on};
 use test_cluster::{Kind, Site, on_each_kind, snapshots_of};
@@ -30,23 +30,20 @@ impl<const VERSION: u32> StateMachine for HasDate<VERSION> {
 }
 
 #[track_caller]
-fn assert_first_command_has<const VERSION: u32>(library: u32, site: &Site<HasDate<VERSION>>) {
+fn assert_first_command_has_date<const VERSION: u32>(site: &Site<HasDate<VERSION>>) {
     assert_eq!(block_on(site.client.propose_once(b"first", &())), Ok(true));
     let ids = Vec::from_iter(site.nodes.keys().copied());
-    site.wait_for(&ids, |status| status.library_version == library);
+    site.wait_for(&ids, |status| status.library_version == 4);
 }
 
-fn version_max_holds_the_library_at_version_3(kind: Kind) {
+fn version_max_does_not_hold_the_library_back(kind: Kind) {
     let mut site = Site::stopped(kind, 3, |_| HasDate::<2>);
     site.set_options(|options| options.version_max = 0).found(&[1, 2, 3]);
-    assert_first_command_has(3, &site);
-    site.set_options(|_| ());
-    (1..=3).for_each(|id| site.restart(id));
-    site.wait_for(&[1, 2, 3], |status| status.library_version == 4);
+    assert_first_command_has_date(&site);
 }
 
 on_each_kind! {
-    version_max_holds_the_library_at_version_3
+    version_max_does_not_hold_the_library_back
 }
 
 fn begin_without_node_3<const VERSION: u32>() -> Site<HasDate<VERSION>> {
@@ -58,8 +55,8 @@ fn begin_without_node_3<const VERSION: u32>() -> Site<HasDate<VERSION>> {
 
 #[test]
 fn member_that_never_starts_does_not_hold_the_library_back() {
-    assert_first_command_has(4, &begin_without_node_3::<1>());
+    assert_first_command_has_date(&begin_without_node_3::<1>());
     let site = begin_without_node_3::<2>();
-    assert_first_command_has(4, &site);
+    assert_first_command_has_date(&site);
     assert_eq!(site.leader().status().version, 0, "node 3 may lack version 2 of the machine");
 }

@@ -55,7 +55,6 @@ fn start(kind: Kind, session_bytes_max: u64) -> Site<Texts> {
     let mut site = Site::stopped(kind, 2, |node| Texts { node, count: 0 });
     site.set_options(move |options| options.session_bytes_max = session_bytes_max);
     site.found_stable(&[1, 2]);
-    site.wait_for(&[1, 2], |status| status.library_version >= 4);
     site
 }
 

@@ -5,9 +5,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use raft_rsm::{
-    Admission, ClientError, Context, ProposeError, SessionRequest, StateMachine, block_on,
-};
+use raft_rsm::testing::{NumberedCommands, SessionRequest};
+use raft_rsm::{Admission, ClientError, Context, ProposeError, StateMachine, block_on};
 use test_cluster::{Kind, Site, on_each_kind, snapshots_of};
 
 const QUOTA: usize = 2;
@@ -115,17 +114,14 @@ fn hash_tables_make_no_difference(kind: Kind) {
     }
 }
 
-/// Under version 3 the order counts, so a single voter must not expect its replay to repeat the checksum.
 #[test]
 fn single_voter_with_hash_tables_starts_again() {
-    for version_max in [1, u32::MAX] {
-        let mut site = Site::stopped(Kind::Files, 1, |_| Parties::default());
-        site.set_options(move |options| options.version_max = version_max).found(&[1]);
-        assert_eq!(site.propose_at(1, &guests()), seats(1));
-        for _ in 0..3 {
-            site.wait_for(&[1], |status| status.responses_compared == Some(status.last.index));
-            site.restart(1);
-            assert_eq!(block_on(site.leader().query(())), Ok(1));
-        }
+    let mut site = Site::stopped(Kind::Files, 1, |_| Parties::default());
+    site.found(&[1]);
+    assert_eq!(site.propose_at(1, &guests()), seats(1));
+    for _ in 0..3 {
+        site.wait_for(&[1], |status| status.responses_compared == Some(status.last.index));
+        site.restart(1);
+        assert_eq!(block_on(site.leader().query(())), Ok(1));
     }
 }

@@ -3,6 +3,7 @@
 use std::assert_matches;
 
 use raft_rsm::raft_core::Member;
+use raft_rsm::testing::NumberedCommands;
 use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, ProposeError, Raft, block_on};
 use test_cluster::{Elections, Kind, Site};
 use test_support::eventually;

@@ -6,9 +6,10 @@ use std::io::{self, Read};
 
 use futures::StreamExt;
 use raft_rsm::testing::TestCluster;
+use raft_rsm::testing::{NumberedCommands, SessionRequest};
 use raft_rsm::{
-    ClientError, Consistency, Context, NodeId, SelfDescribing, SessionRequest, SnapshotError,
-    SnapshotView, StateMachine, block_on, checked_snapshot_of, restore_into,
+    ClientError, Consistency, Context, NodeId, SelfDescribing, SnapshotError, SnapshotView,
+    StateMachine, block_on, checked_snapshot_of, restore_into,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

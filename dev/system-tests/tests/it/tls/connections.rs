@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use raft_rsm::raft_core::Member;
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::transport::{Checksum, Inbox, Packet, Reply, Service, TcpTransport, Tls};
-use raft_rsm::{LogIndex, NodeId, Transport};
+use raft_rsm::testing::PeerMessage;
+use raft_rsm::transport::{Inbox, Packet, Reply, Service, TcpTransport, Tls};
+use raft_rsm::{NodeId, Transport};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -154,12 +155,7 @@ fn new_certificate_renews_links_without_loss() {
     let mut sent = 0;
     wait_until("new connections", || {
         for _ in 0..1000 {
-            nodes[0].send(Packet::Checksum(Checksum {
-                from,
-                to,
-                index: LogIndex(sent),
-                checksum: 0,
-            }));
+            nodes[0].send(Packet::Peer { from, to, message: PeerMessage::Chosen });
             sent += 1;
             std::thread::sleep(std::time::Duration::from_micros(100));
         }

@@ -61,7 +61,6 @@ fn session_at_a_node_has_the_rights_of_its_client(sockets: Sockets) {
 
 fn ordered_session_has_the_rights_of_its_client(sockets: Sockets) {
     let site = Secured::stable(sockets, 2);
-    site.wait_for(&[1, 2], |status| status.library_version >= 4);
     let bob = Some(Principal::new("bob", Access::Write));
     let at_follower = site.follower().forwarding().for_client(bob).session();
     for session in [at_follower.ordered(), site.client(site.tls("write/bob")).session().ordered()] {

@@ -74,7 +74,7 @@ fn wiped_host_does_not_confirm_a_sole_voter() {
 
 #[test]
 fn silence_of_all_other_replicas_proves_nothing() {
-    let silent = || Err(GroupError::Unavailable(String::new()));
+    let silent = || Err(GroupError::unavailable(String::new()));
     let unknown = || Err(GroupError::Unknown(GROUP));
     assert!(findings(None, &[(2, silent()), (3, unknown())]).is_blind());
     assert!(!findings(None, &[(2, unknown()), (3, unknown())]).is_blind());
@@ -87,7 +87,7 @@ fn sole_voter_notices_a_leader_of_other_voters() {
     assert_eq!(findings(Some(&[1]), &leader_of(&[2, 3])).other_leader(None), Some(NodeId(2)));
     assert_eq!(findings(Some(&[1]), &leader_of(&[1, 2])).other_leader(None), None);
     let known = Some(NodeId(2));
-    let silent = [(2, Err(GroupError::Unavailable(String::new())))];
+    let silent = [(2, Err(GroupError::unavailable(String::new())))];
     assert_eq!(findings(Some(&[1]), &silent).other_leader(known), known);
     assert_eq!(findings(Some(&[1]), &[(2, Ok(None))]).other_leader(known), None);
     assert_eq!(findings(Some(&[1, 2]), &leader_of(&[2, 3])).other_leader(None), None);

@@ -17,7 +17,7 @@ use raft_core::{Configuration, LogIndex, NodeId, Term};
 use self::reports::Reports;
 use super::disk_space::DiskSpace;
 use super::followers::Followers;
-use crate::replica::driver::peer_message::PeerMessage;
+use crate::codec::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 use crate::status::{Impairment, TlsStatus};
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use raft_core::NodeId;
 
 use super::NEVER;
+use crate::codec::peer_message::PeerMessage;
 use crate::error::QueryError;
-use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 use crate::replica::request::{LINK_TESTS_MAX, LinkTest};
 

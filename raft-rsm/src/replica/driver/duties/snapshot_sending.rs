@@ -13,6 +13,7 @@ use self::refusals::{Offer, Refusals};
 use self::streamed::Streamed;
 use super::NEVER;
 use super::snapshots::Snapshots;
+use crate::codec::host_message::TRANSFER_MIN;
 use crate::replica::driver::StateLocation;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::snapshot_transfer::sending::{Answers, TransferResult};
@@ -189,7 +190,7 @@ impl SnapshotSending {
                 deadline = deadline.min(until);
                 return true;
             }
-            self.last_id = self.last_id.wrapping_add(1);
+            self.last_id = self.last_id.wrapping_add(1).max(TRANSFER_MIN);
             let transfer = self.last_id;
             let answers = Arc::<Answers>::default();
             let progress = Progress { received_bytes: 0, image_bytes: offer.image_bytes };

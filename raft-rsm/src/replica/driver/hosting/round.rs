@@ -7,9 +7,9 @@ use std::time::Duration;
 #[cfg(feature = "hosts")]
 use raft_core::{Node, NodeId};
 
-use crate::replica::driver::duties::Duties;
 #[cfg(feature = "hosts")]
-use crate::replica::driver::peer_message::PeerMessage;
+use crate::codec::peer_message::PeerMessage;
+use crate::replica::driver::duties::Duties;
 use crate::replica::driver::state::State;
 
 /// A driver during one of its rounds. It dereferences to the [`State`], but only for reading.

@@ -89,7 +89,10 @@ impl World {
         let sent = lock(&self.sent);
         let answers = sent.iter().filter_map(|(_, packet)| match packet {
             Packet::SnapshotResponse(response) => Some(response.status.clone()),
-            Packet::Raft(_) | Packet::SnapshotChunk(_) | Packet::Checksum(_) => None,
+            Packet::Raft(_)
+            | Packet::SnapshotChunk(_)
+            | Packet::Peer { .. }
+            | Packet::Host { .. } => None,
         });
         answers.collect()
     }
@@ -256,7 +259,7 @@ fn transfer_whole(
         match world.next_packet() {
             Some(Packet::SnapshotChunk(chunk)) => receiver.chunks.push(chunk),
             Some(Packet::SnapshotResponse(response)) => answers.put(response.status),
-            Some(Packet::Raft(_) | Packet::Checksum(_)) | None => {}
+            Some(Packet::Raft(_) | Packet::Peer { .. } | Packet::Host { .. }) | None => {}
         }
         receiver.poll();
     }
@@ -275,7 +278,8 @@ fn losing(
         Packet::Raft(_)
         | Packet::SnapshotChunk(_)
         | Packet::SnapshotResponse(_)
-        | Packet::Checksum(_) => arrives(packet),
+        | Packet::Peer { .. }
+        | Packet::Host { .. } => arrives(packet),
     }
 }
 

@@ -33,7 +33,7 @@ fn empty(id: u64) -> Answer {
 }
 
 fn silent() -> Answer {
-    Answer::Silent("connection refused".to_owned())
+    Answer::Silent(Cause::Unreachable.because("connection refused"))
 }
 
 fn running(cluster: ClusterId, role: Role, configuration: &Configuration) -> Answer {

@@ -3,6 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use raft_dashboard::findings::{Kind, Severity};
+use raft_rsm::Cause;
 use raft_rsm::raft_core::Member;
 use raft_rsm::testing::{Counter, TestCluster};
 use raft_rsm::{Configuration, Impairment, Incarnation, LogIndex, Role, TlsStatus};
@@ -62,8 +63,8 @@ impl Survey {
         self.statuses.get_mut(&NodeId(id)).unwrap().as_mut().unwrap()
     }
 
-    fn fail(&mut self, id: u64, reason: &str) {
-        let error = ClientError::Unavailable { reason: reason.to_owned() };
+    fn fail(&mut self, id: u64, cause: Cause) {
+        let error = ClientError::Unavailable { reason: "refused".to_owned(), cause };
         self.statuses.insert(NodeId(id), Err(error));
     }
 
@@ -110,15 +111,15 @@ fn cause(kind: Kind, survey: &mut Survey) {
     match kind {
         Kind::Stopped => survey.at(2).running = false,
         Kind::NoMajority => {
-            survey.fail(1, "refused");
-            survey.fail(2, "refused");
+            survey.fail(1, Cause::Unreachable);
+            survey.fail(2, Cause::Unreachable);
         }
         Kind::NoLeader => {
             survey.at(1).role = Role::Candidate;
             (1..=3).for_each(|id| survey.at(id).leader = None);
         }
         Kind::NoRoom => survey.at(1).disk_full = true,
-        Kind::LastSpareVoter | Kind::Unreachable => survey.fail(2, "refused"),
+        Kind::LastSpareVoter | Kind::Unreachable => survey.fail(2, Cause::Unreachable),
         Kind::JointConfiguration => {
             survey.at(1).configuration =
                 Configuration::of_members([1, 2].map(member), [1, 2, 3].map(member), []);
@@ -137,9 +138,9 @@ fn cause(kind: Kind, survey: &mut Survey) {
             let members = Configuration::of_members(voters, [], []);
             (1..=3).for_each(|id| survey.at(id).configuration = members.clone());
         }
-        Kind::TlsRefusal => survey.fail(2, "no secure connection: it is revoked"),
-        Kind::Busy => survey.fail(2, "node 2 is busy"),
-        Kind::NoData => survey.fail(2, "node 2 has no data yet"),
+        Kind::TlsRefusal => survey.fail(2, Cause::TlsRefusal),
+        Kind::Busy => survey.fail(2, Cause::Busy),
+        Kind::NoData => survey.fail(2, Cause::NoData),
         Kind::OtherIncarnation => survey.at(2).incarnation = Incarnation(22),
         Kind::NotVoterYet => {
             survey.at(2).incarnation = Incarnation(22);
@@ -300,7 +301,7 @@ fn status_names_a_witness_that_is_down() {
     let mut survey = healthy(&template(), 3);
     let voters = [member(1), member(2), witness(survey.at(3))];
     survey.at(1).configuration = Configuration::of_members(voters, [], []);
-    survey.fail(3, "refused");
+    survey.fail(3, Cause::Unreachable);
     assert!(status::printout(&survey, false).result.lines().last().unwrap().contains("witness"));
     let rows: Value = status::printout(&survey, true).result.parse().unwrap();
     assert_eq!([&rows[1]["witness"], &rows[2]["witness"]], [false, true]);
@@ -321,11 +322,11 @@ fn healthy_cluster_of_any_size_passes_without_warning() {
 fn leader_is_confirmed_only_by_a_majority_of_its_term() {
     let mut survey = healthy(&template(), 3);
     let leader = |survey: &Survey| recheck::confirmed_leader(&survey.statuses).map(|it| it.id);
-    survey.fail(3, "refused");
+    survey.fail(3, Cause::Unreachable);
     assert_eq!(leader(&survey), Some(NodeId(1)));
     survey.at(2).term.0 += 1;
     assert_eq!(leader(&survey), None);
-    survey.fail(2, "refused");
+    survey.fail(2, Cause::Unreachable);
     assert_eq!(leader(&survey), None);
 }
 
@@ -333,11 +334,11 @@ fn leader_is_confirmed_only_by_a_majority_of_its_term() {
 fn leader_vouches_only_for_voters_that_cannot_be_asked() {
     let mut survey = healthy(&template(), 3);
     let leader = |survey: &Survey| recheck::leader_in_contact(&survey.statuses).map(|it| it.id);
-    survey.fail(3, "refused");
+    survey.fail(3, Cause::Unreachable);
     survey.at(1).silent = vec![NodeId(3)];
     survey.at(2).leader = None;
     assert_eq!(leader(&survey), None);
-    survey.fail(2, "refused");
+    survey.fail(2, Cause::Unreachable);
     assert_eq!(leader(&survey), Some(NodeId(1)));
     survey.at(1).silent = vec![NodeId(2), NodeId(3)];
     assert_eq!(leader(&survey), None);

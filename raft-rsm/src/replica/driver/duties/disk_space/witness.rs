@@ -130,8 +130,7 @@ impl DiskSpace {
         }
     }
 
-    /// Drops the commands for a full witness while a majority has room without it. That saves bandwidth, and a witness
-    /// of release 0.1.6 would use up its reserve for them.
+    /// Drops the commands for a full witness while a majority has room without it. That saves bandwidth.
     pub(in super::super) fn spare_full_witness(
         &self,
         messages: &mut Vec<Envelope>,

@@ -128,8 +128,8 @@ impl History {
                     || leader == Some(from)
                     || self.shares_voter(&chunk.meta.configuration)
             }
-            Packet::Checksum(_) => !self.suspects.contains_key(&from),
-            Packet::SnapshotResponse(_) => true,
+            Packet::Peer { .. } => !self.suspects.contains_key(&from),
+            Packet::SnapshotResponse(_) | Packet::Host { .. } => true,
         };
         match self.suspects.get(&from) {
             _ if is_admitted => Admission::Admitted,

@@ -51,7 +51,7 @@ impl SoleVoter {
                     Message::AppendEntries { .. } | Message::Heartbeat { .. }
                 ),
                 Packet::SnapshotChunk(_) => true,
-                Packet::SnapshotResponse(_) | Packet::Checksum(_) => false,
+                Packet::SnapshotResponse(_) | Packet::Peer { .. } | Packet::Host { .. } => false,
             }
     }
 

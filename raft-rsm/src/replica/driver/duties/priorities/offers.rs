@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Lag, NEVER};
-use crate::replica::driver::peer_message::PeerMessage;
+use crate::codec::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 
 const OFFERS_PER_TIMEOUT: u32 = 4;

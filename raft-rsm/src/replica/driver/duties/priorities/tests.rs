@@ -1,9 +1,9 @@
 use raft_core::{Configuration, EntryId, Input, Node, Term};
 
 use super::*;
+use crate::codec::peer_message::PeerMessage;
 use crate::replica::driver::duties::Duties;
 use crate::replica::driver::fixtures::*;
-use crate::replica::driver::peer_message::PeerMessage;
 
 /// The times in these tests are steps of a quarter of an election timeout.
 const STEP: Duration = Duration::from_millis(125);

@@ -2,8 +2,8 @@
 
 use raft_core::NodeId;
 
+use crate::codec::peer_message::SupportedVersions;
 use crate::replica::driver::node_map::NodeMap;
-use crate::replica::driver::peer_message::SupportedVersions;
 
 /// Each member's offer, and whether it came after the latest question. Only such an offer can raise the version,
 /// because the member may have restarted with another program since an earlier one.

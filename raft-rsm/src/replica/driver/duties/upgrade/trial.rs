@@ -6,10 +6,10 @@
 
 use raft_core::Term;
 
+use crate::codec::peer_message::SupportedVersions;
 use crate::deduplication::nanos;
 use crate::quoted::escaped;
 use crate::replica::applier::Work;
-use crate::replica::driver::peer_message::SupportedVersions;
 use crate::replica::driver::state::{Action, State};
 use crate::status::{MigrationTrial, Status};
 use crate::versions::Rules;

@@ -3,7 +3,8 @@ use raft_core::{LogIndex, SnapshotMeta, Term};
 
 use super::super::fixtures::{entry, members, status};
 use super::*;
-use crate::transport::{Checksum, SnapshotChunk};
+use crate::codec::peer_message::PeerMessage;
+use crate::transport::SnapshotChunk;
 
 const OWN: Named = (NodeId(3), Incarnation(30));
 
@@ -74,7 +75,7 @@ fn survivor_refuses_snapshot_and_checksum_of_stranger() {
     };
     assert_eq!(history.admit(&chunk(&second), None), Admission::Unknown);
     assert_eq!(history.admit(&chunk(&members(&[11, 20, 3], &[])), None), Admission::Admitted);
-    let checksum = Packet::Checksum(Checksum { from, to, index: LogIndex(8), checksum: 0 });
+    let checksum = Packet::Peer { from, to, message: PeerMessage::Compared };
     assert_eq!(history.admit(&checksum, None), Admission::Admitted);
     history.judge(&status(11, &second));
     assert_eq!(history.admit(&checksum, None), Admission::Stranger);

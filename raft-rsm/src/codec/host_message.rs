@@ -1,23 +1,29 @@
-//! Encodes the host-to-host messages: beats, promises, withdrawal notices and tombstones. `raft_core::sleep`
-//! and `host/healing/tombstones.rs` explain them, and `docs/internals/formats.md` has the format.
+//! The messages between hosts: beats, promises, withdrawal notices and tombstones. `raft_core::sleep` and
+//! `host/healing/tombstones.rs` explain them, and `docs/internals/formats.md` has the format.
 //!
-//! [`Packet`] is public, so adding a variant would be a breaking change. These messages are therefore encoded
-//! in the numeric fields of a [`SnapshotResponse`] for the reserved group [`GroupId::HOST`].
+//! On the wire, they have the layout of a snapshot response. Their kind takes the place of the transfer's id, so no
+//! transfer has an id below [`TRANSFER_MIN`].
 
+use raft_core::Term;
 use raft_core::sleep::{Epoch, Signal, Stamp};
-use raft_core::{NodeId, Term};
 
-use crate::codec::packet::{Packet, SnapshotResponse, SnapshotStatus};
+use crate::codec::packet::SnapshotStatus;
 use crate::identity::GroupId;
-use crate::transport::net::groups::BEAT;
 
-// The message kinds other than `BEAT`. The kind is stored in the `transfer` field.
+const BEAT: u64 = 1;
 const PROMISE: u64 = 2;
 const NOTICE: u64 = 3;
 const TOMBSTONE: u64 = 4;
 
+/// The lowest id of a snapshot transfer.
+pub(crate) const TRANSFER_MIN: u64 = 256;
+
+/// The content of a [`Packet::Host`](super::packet::Packet::Host). The simulator reads it, but a transport only
+/// carries it. Any release may change the variants.
+#[non_exhaustive]
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum HostMessage {
+pub enum HostMessage {
+    /// Takes the place of the heartbeats of all sleeping groups.
     Beat {
         /// Whether the sending host is receiving beats from the destination host. Always `false` while the
         /// sending host is stuck.
@@ -25,18 +31,26 @@ pub(crate) enum HostMessage {
         /// Whether the sender's disk has no room for commands.
         is_full: bool,
     },
-    /// A promise or a withdrawal notice. `priority` is the [`crate::Options::priority`] of the sending replica.
-    Signal { group: GroupId, signal: Signal, priority: u32 },
+    /// A promise or a withdrawal notice.
+    Signal {
+        /// The group of the sending replica.
+        group: GroupId,
+        /// Which of the two the message is.
+        signal: Signal,
+        /// The [`crate::Options::priority`] of the sending replica.
+        priority: u32,
+    },
     /// Reports that the group was destroyed. The receiver ignores this message's `Stamp`, the header that
     /// identifies the host session.
     Tombstone(GroupId),
 }
 
 impl HostMessage {
-    pub(crate) fn encode(self, stamp: Stamp, from: NodeId, to: NodeId) -> Packet {
+    /// Returns the kind of the message, and its other fields.
+    pub(super) fn to_fields(self, stamp: Stamp) -> (u64, SnapshotStatus) {
         let mut held = Vec::with_capacity(7);
         held.extend([stamp.from.run, stamp.from.number, stamp.to.run, stamp.to.number]);
-        let (transfer, reception) = match self {
+        let (kind, reception) = match self {
             HostMessage::Beat { hears, is_full } => {
                 held.extend([is_full.into(), 1]);
                 (BEAT, hears.into())
@@ -48,21 +62,17 @@ impl HostMessage {
             HostMessage::Signal { group, signal: Signal::Notice, .. } => (NOTICE, group.0),
             HostMessage::Tombstone(group) => (TOMBSTONE, group.0),
         };
-        let status = SnapshotStatus::Continue { reception, offset: stamp.notices, held };
-        Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
+        (kind, SnapshotStatus::Continue { reception, offset: stamp.notices, held })
     }
 
-    /// Returns `None` if the packet is not a `HostMessage`, or if its kind is unknown to this release.
-    pub(crate) fn decode(packet: &Packet) -> Option<(Stamp, HostMessage)> {
-        let Packet::SnapshotResponse(SnapshotResponse { transfer, status, .. }) = packet else {
-            return None;
-        };
+    /// Returns `None` if the fields belong to a snapshot response, or to a kind that this release does not know.
+    pub(super) fn from_fields(kind: u64, status: &SnapshotStatus) -> Option<(Stamp, HostMessage)> {
         let SnapshotStatus::Continue { reception, offset, held } = status else { return None };
         let ([run, number, to_run, to_number], rest) = held.split_first_chunk()?;
         let from = Epoch { run: *run, number: *number };
         let stamp =
             Stamp { from, to: Epoch { run: *to_run, number: *to_number }, notices: *offset };
-        let (signal, priority) = match (*transfer, rest) {
+        let (signal, priority) = match (kind, rest) {
             (BEAT, _) => {
                 let is_full = rest.first() == Some(&1);
                 return Some((stamp, HostMessage::Beat { hears: *reception != 0, is_full }));
@@ -80,26 +90,22 @@ impl HostMessage {
 
 #[test]
 fn host_messages_have_their_documented_form() {
-    let from = NodeId(1);
-    let to = NodeId(2);
     let group = GroupId(9);
     let epoch = |run, number| Epoch { run, number };
     let stamp = Stamp { from: epoch(11, 12), to: epoch(13, 14), notices: 15 };
     let promise = HostMessage::Signal { group, signal: Signal::Promise(Term(3)), priority: 4 };
-    for (message, transfer, reception, rest) in [
+    for (message, kind, reception, rest) in [
         (HostMessage::Beat { hears: true, is_full: false }, 1, 1, &[0, 1][..]),
         (HostMessage::Beat { hears: true, is_full: true }, 1, 1, &[1, 1]),
         (promise, 2, 9, &[3, 4]),
         (HostMessage::Signal { group, signal: Signal::Notice, priority: 0 }, 3, 9, &[]),
         (HostMessage::Tombstone(group), 4, 9, &[]),
     ] {
-        let packet = |held| {
-            let status = SnapshotStatus::Continue { reception, offset: 15, held };
-            Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
-        };
-        let whole = packet([&[11, 12, 13, 14], rest].concat());
-        assert_eq!(message.encode(stamp, from, to), whole);
-        assert_eq!(HostMessage::decode(&whole), Some((stamp, message)));
-        assert_eq!(HostMessage::decode(&packet(vec![11, 12, 13])), None);
+        let status = |held| SnapshotStatus::Continue { reception, offset: 15, held };
+        let whole = status([&[11, 12, 13, 14], rest].concat());
+        assert_eq!(HostMessage::from_fields(kind, &whole), Some((stamp, message)));
+        assert_eq!(HostMessage::from_fields(TRANSFER_MIN, &whole), None);
+        assert_eq!(HostMessage::from_fields(kind, &status(vec![11, 12, 13])), None);
+        assert_eq!(message.to_fields(stamp), (kind, whole));
     }
 }

@@ -1,15 +1,14 @@
-//! The messages between drivers that are not part of Raft. All of them travel as a [`Checksum`] packet, so a user's
-//! transport needs no change for a new one. If the message is not a checksum, the packet's `index` field holds a tag
-//! for the kind of message. The tags are very high indexes, which no log ever reaches. A node that does not know a
-//! tag ignores the packet.
+//! The messages between drivers that are not part of Raft, and their encoding as two numbers.
+//!
+//! On the wire, each of them has an index and a 32-bit value. For a checksum of a state, the index is that of the log.
+//! Each other kind has a tag in its place, which is a very high index that no log ever reaches. A node that does not
+//! know a tag ignores the message.
 
 use std::num::NonZeroU16;
 
-use raft_core::{LogIndex, NodeId};
+use raft_core::LogIndex;
 
-use crate::replica::checksum::ChecksumPoint;
 use crate::status::Impairment;
-use crate::transport::{Checksum, Packet};
 use crate::versions::{FIRST, LIBRARY_MIN};
 
 const VERSION_QUESTION: LogIndex = LogIndex(u64::MAX);
@@ -28,17 +27,23 @@ const RESPONSES_QUESTION: u64 = 0xf2 << 56;
 const RESPONSES_ANSWER: u64 = 0xf3 << 56;
 const TENTATIVE_QUESTION: u64 = 0xf4 << 56;
 /// The 2^33 indexes from this one on encode [`SupportedVersions`]. The index is `PROGRAM + 2^17 * migrations +
-/// 2 * library`. A reader ignores the lowest bit, with which a sender asks to keep the library below
-/// [`LIBRARY_MIN`].
+/// 2 * library`. A reader ignores the lowest bit.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
 const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
-/// This bit of `library` stands for [`SupportedVersions::holds_library_back`]. Release 0.1.6 reads it as a high
-/// version, and then takes its own.
+/// This bit of `library` stands for [`SupportedVersions::holds_library_back`].
 const HOLDS_BACK: u16 = 1 << 15;
+
+/// The running checksum at an index at which all replicas compare their states.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct ChecksumPoint {
+    /// The last entry that the checksum covers.
+    pub index: LogIndex,
+    pub(crate) checksum: u32,
+}
 
 /// The state machine version and the library version that a node supports.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SupportedVersions {
+pub struct SupportedVersions {
     pub(crate) machine: u32,
     pub(crate) library: u32,
     /// Whether the node can follow `library`, but asks the leader not to put it in force.
@@ -48,7 +53,7 @@ pub(crate) struct SupportedVersions {
 }
 
 /// Returns as much of a checksum of migrations as fits into a `VersionAnswer`.
-pub(super) fn shortened(checksum: u32) -> NonZeroU16 {
+pub(crate) fn shortened(checksum: u32) -> NonZeroU16 {
     NonZeroU16::new(low_bits(checksum.into())).unwrap_or(NonZeroU16::MAX)
 }
 
@@ -68,12 +73,12 @@ impl SupportedVersions {
     }
 
     /// Returns the latest version of the library that a leader may put in force.
-    pub(super) fn offered_library(self) -> u32 {
+    pub(crate) fn offered_library(self) -> u32 {
         if self.holds_library_back { LIBRARY_MIN } else { self.library }
     }
 
     /// Returns these versions without those that would prevent a return to the program of version `active`.
-    pub(super) fn held_at(self, active: u32) -> SupportedVersions {
+    pub(crate) fn held_at(self, active: u32) -> SupportedVersions {
         SupportedVersions {
             machine: self.machine.min(active.max(FIRST)),
             holds_library_back: true,
@@ -82,8 +87,11 @@ impl SupportedVersions {
     }
 }
 
+/// The content of a [`Packet::Peer`](super::packet::Packet::Peer). The simulator reads it, but a transport only
+/// carries it. Any release may change the variants.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum PeerMessage {
+#[non_exhaustive]
+pub enum PeerMessage {
     /// A checksum of the sender's state.
     Checksum(ChecksumPoint),
     /// The sender has restarted, so its earlier checksums are void. It asks for the checksums from this index on.
@@ -94,11 +102,13 @@ pub(crate) enum PeerMessage {
     Outvoted(ChecksumPoint),
     /// A checksum for the sender's baseline. It stops no node. The receiver answers with its own checksum.
     ResponsesQuestion(ChecksumPoint),
+    /// The answer to `ResponsesQuestion` or `TentativeQuestion`.
     ResponsesAnswer(ChecksumPoint),
     /// Like `ResponsesQuestion`, but the sender has accepted a change, so the receiver ignores a checksum that differs.
     TentativeQuestion(ChecksumPoint),
     /// Asks for the receiver's state machine version and library version.
     VersionQuestion,
+    /// The answer to `VersionQuestion`.
     VersionAnswer(SupportedVersions),
     /// Whether the sender's disk is full.
     DiskFull(bool),
@@ -106,6 +116,7 @@ pub(crate) enum PeerMessage {
     Room(u32),
     /// The sender is healthy, and could take over the leadership from the receiver.
     Offer {
+        /// The [`crate::Options::priority`] of the sender.
         priority: u32,
     },
     /// An operator has chosen the receiver as the next leader.
@@ -140,7 +151,7 @@ fn impairment_of(code: u32) -> Option<Impairment> {
 }
 
 impl PeerMessage {
-    pub(super) fn decode(Checksum { index, checksum, .. }: Checksum) -> PeerMessage {
+    pub(super) fn from_numbers(index: LogIndex, checksum: u32) -> PeerMessage {
         match index {
             VERSION_QUESTION => PeerMessage::VersionQuestion,
             LogIndex(index @ PROGRAM..=PROGRAM_LAST) => {
@@ -173,9 +184,9 @@ impl PeerMessage {
         }
     }
 
-    pub(super) fn encode(self, from: NodeId, to: NodeId) -> Packet {
+    pub(super) fn to_numbers(self) -> (LogIndex, u32) {
         let tagged = |tag: u64, index: LogIndex| LogIndex(tag | (index.0 & !TAG_BITS));
-        let (index, checksum) = match self {
+        match self {
             PeerMessage::Checksum(point) => (point.index, point.checksum),
             PeerMessage::Restarted(index) => (tagged(RESTARTED, index), 0),
             PeerMessage::Compared => (COMPARED, 0),
@@ -205,8 +216,7 @@ impl PeerMessage {
             PeerMessage::Chosen => (CHOSEN, 0),
             PeerMessage::Resend => (RESEND, 0),
             PeerMessage::Impaired(impairment) => (IMPAIRED, code_of(impairment)),
-        };
-        Packet::Checksum(Checksum { from, to, index, checksum })
+        }
     }
 }
 
@@ -245,11 +255,8 @@ mod tests {
             (PeerMessage::Impaired(Some(Impairment::RefusesClients)), u64::MAX - 6, 4),
             (PeerMessage::Impaired(Some(Impairment::Lagging)), u64::MAX - 6, 5),
         ] {
-            let from = NodeId(1);
-            let to = NodeId(2);
-            let packet = Checksum { from, to, index: LogIndex(index), checksum };
-            assert_eq!(message.encode(from, to), Packet::Checksum(packet));
-            assert_eq!(PeerMessage::decode(packet), message);
+            assert_eq!(message.to_numbers(), (LogIndex(index), checksum));
+            assert_eq!(PeerMessage::from_numbers(LogIndex(index), checksum), message);
         }
     }
 }
