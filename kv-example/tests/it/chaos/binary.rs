@@ -14,6 +14,8 @@ use super::{Chaos, KEYS, ONCE, READERS_AND_WRITERS, seconds};
 pub(super) fn bench(chaos: &Chaos, history: &str) -> serde_json::Value {
     let mut command = chaos.cluster().command(&["bench", "--history", history, "--json"]);
     command.args(["--clients", &READERS_AND_WRITERS.to_string(), "--keys", &KEYS.to_string()]);
+    // After a deletion, new keys would not begin at version 1.
+    command.arg("--keep");
     command.args([
         "--values",
         "64",
