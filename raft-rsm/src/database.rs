@@ -171,7 +171,7 @@ pub trait Database<Query, Answer> {
     /// Returns a checksum of this program's migrations, if the leader must call [`Database::try_migrations`]
     /// before it raises the version. The version rises only while all members have the same checksum.
     #[doc(hidden)]
-    fn migrations_checksum(&self) -> Option<u32> {
+    fn dry_run_checksum(&self) -> Option<u32> {
         None
     }
 

@@ -12,7 +12,7 @@
 // | `groups` | adds, starts, stops and removes the replicas of this host |
 // | `log` | the log that all replicas share, and the storage of each replica in it |
 // | `lanes` | the runtime of the replicas, on a few tasks and threads |
-// | `sleep` | beats between hosts, and the host's part in each round of a replica's driver |
+// | `sleep` | beats between hosts, and the host's part in each pass of a replica's driver |
 // | `healing` | brings lost replicas back, and deletes those of moved and destroyed groups |
 // | `status` | judges the health of each replica, and adds up the totals of the host |
 // | `protocol` | the requests to a host |

@@ -23,7 +23,7 @@
 //! | `bookmark.rs` | the format in which a database keeps the sessions and its last applied entry |
 //! | `checksum.rs` | the running checksum by which replicas compare their states |
 //! | `program_check.rs` | refuses a changed program that would change the stored data |
-//! | `likeness.rs` | compares the program of a new node with those of its peers |
+//! | `program_match.rs` | compares the program of a new node with those of its peers |
 //! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
 //! | `wait.rs` | the reasons why the node takes no part in its cluster yet |
 //! | `read_scope.rs` | tells a database that a query has no caller any more |
@@ -38,13 +38,13 @@ pub(crate) mod forwarder;
 pub(crate) mod handle;
 pub(crate) mod intake;
 pub(crate) mod leadership;
-pub(crate) mod likeness;
 mod lookup;
 pub(crate) mod loopback;
 pub(crate) mod machine;
 mod mailbox;
 pub(crate) mod metrics;
 pub(crate) mod program_check;
+pub(crate) mod program_match;
 pub(crate) mod raft;
 mod reach;
 pub(crate) mod read_scope;

@@ -86,7 +86,7 @@ pub trait Runtime: Send + Sync + 'static {
         SystemTime::now()
     }
 
-    /// Returns whether the driver must check, whenever a driver round skips the duties, that the duties really
+    /// Returns whether the driver must check, whenever a driver pass skips the duties, that the duties really
     /// had no work. Only the simulator returns `true`.
     #[doc(hidden)]
     fn audits_steps(&self) -> bool {

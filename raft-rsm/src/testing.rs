@@ -29,7 +29,6 @@ pub mod streams;
 pub mod transport;
 
 pub use self::cluster::TestCluster;
-#[doc(hidden)]
 pub use self::counter::Counter;
 pub use self::database::check_database;
 pub use self::engine::check_engine;

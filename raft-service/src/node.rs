@@ -28,7 +28,7 @@ use crate::NodeArgs;
 use crate::failure::Failure;
 use crate::http::Routes;
 use crate::operator::DatabaseTools;
-use crate::operator::trial::Machines;
+use crate::operator::try_restore::Machines;
 use crate::stdio::finish;
 
 type Change = Box<dyn FnOnce(&mut Options) + Send>;

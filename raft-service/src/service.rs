@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::host::commands::HostCommand;
 use crate::host::process;
 use crate::machine_commands::MachineCommand;
-use crate::operator::trial::Machines;
+use crate::operator::try_restore::Machines;
 use crate::operator::{CheckBackup, DatabaseTools};
 use crate::output::print_json_error;
 use crate::stdio::{finish, usage};

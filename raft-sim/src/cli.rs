@@ -21,7 +21,6 @@ use clap::Parser;
 use raft_rsm::StateMachine;
 
 use self::arguments::{Arguments, Seeds};
-#[doc(hidden)]
 pub use self::hosts::run_hosts;
 use self::progress::{SeedProgress, bar};
 pub use self::show::replay;

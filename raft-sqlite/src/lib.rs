@@ -58,7 +58,7 @@
 // | `script.rs` | the statements of a migration |
 // | `migrations.rs` | runs the migrations, and checks them at the start |
 // | `edits.rs` | refuses a migration that was edited after it had run |
-// | `trial.rs` | tries the pending migrations on the real data |
+// | `dry_run.rs` | tries the pending migrations on the real data |
 // | `mistakes.rs` | finds the mistakes in a migration that an empty database hides |
 // | `triggers.rs` | decides whether commands can avoid a refused function in a trigger |
 // | `bookmark.rs` | the table in which the node stores its bookmark |
@@ -79,6 +79,7 @@ mod bookmark;
 mod checkpoints;
 mod checksums;
 mod damage;
+mod dry_run;
 mod edits;
 mod error;
 mod folder;
@@ -106,7 +107,6 @@ mod shadows;
 mod shrink;
 mod store;
 mod tokens;
-mod trial;
 mod triggers;
 mod upkeep;
 mod views;

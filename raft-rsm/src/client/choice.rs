@@ -41,21 +41,21 @@ const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 /// the addresses usually reports during this delay, so the client need not ask at all.
 const ASK_MEMBERS_PART: u32 = 10;
 
-/// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses
-/// which cluster they belong to. Concurrent operations share a round.
+/// The state of a client's choice of its cluster. In one *poll*, the client asks all its addresses
+/// which cluster they belong to. Concurrent operations share a poll.
 #[derive(Default)]
-pub(super) struct Rounds {
+pub(super) struct Polls {
     /// Whether a node has answered a call.
     has_answer: AtomicBool,
-    /// The answers of the latest round, if it chose no cluster. Locked while a round is under way.
+    /// The answers of the latest poll, if it chose no cluster. Locked while a poll is under way.
     undecided: futures::lock::Mutex<Option<Tally>>,
-    /// The number of rounds that have ended.
+    /// The number of polls that have ended.
     ended: AtomicU64,
     /// Whether the client has asked for the members since it last chose a cluster.
     has_asked_members: AtomicBool,
 }
 
-/// The result of a round. The error holds the answers that allow no choice.
+/// The result of a poll. The error holds the answers that allow no choice.
 type Choice = Result<(), Tally>;
 
 impl Router {
@@ -74,15 +74,15 @@ impl Router {
 
     async fn choose(&self, ends_at: Duration) -> Result<(), ClientError> {
         let mut route = Route::new(&self.options);
-        let mut seen = self.rounds.ended.load(Ordering::Relaxed);
+        let mut seen = self.polls.ended.load(Ordering::Relaxed);
         let mut refused_since = None;
         let mut error = None;
         loop {
-            let Err(tally) = self.shared_round(&mut seen, ends_at).await else { return Ok(()) };
+            let Err(tally) = self.shared_poll(&mut seen, ends_at).await else { return Ok(()) };
             self.check_runtime().await?;
             let now = self.runtime.now();
-            // If the deadline has cut this round short, its answers are incomplete. So the client keeps the
-            // error text of the previous round, if there was one.
+            // If the deadline has cut this poll short, its answers are incomplete. So the client keeps the
+            // error text of the previous poll, if there was one.
             if now < ends_at || error.is_none() {
                 let problem = tally.problem(None);
                 lock(&self.cache).note_if_tls_refusal(None, &problem);
@@ -111,7 +111,7 @@ impl Router {
         Box::pin(async move {
             let timeout = self.single_call_timeout();
             // The client waits for the answer of each plain address, because `before_call` alone could miss a
-            // node. The round in `before_call` ends once a majority has answered, and the list of members does
+            // node. The poll in `before_call` ends once a majority has answered, and the list of members does
             // not include a node that is still waiting to be added to the cluster.
             let plain = self.connector.plain_addresses();
             let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
@@ -151,7 +151,7 @@ impl Router {
         if has_answer { Ok(()) } else { Err(Reason::join(reasons).unavailable()) }
     }
 
-    /// Prepares a single call. If the client has no cluster yet, it chooses one in at most one round. Returns
+    /// Prepares a single call. If the client has no cluster yet, it chooses one in at most one poll. Returns
     /// the part of `timeout` that is left for the call.
     ///
     /// `node` is the receiver of the call, if that is known. It is used only to choose which node's failure the
@@ -166,8 +166,8 @@ impl Router {
             return Ok(timeout);
         }
         let ends_at = self.runtime.now().saturating_add(timeout);
-        let mut seen = self.rounds.ended.load(Ordering::Relaxed);
-        match Box::pin(self.shared_round(&mut seen, ends_at)).await {
+        let mut seen = self.polls.ended.load(Ordering::Relaxed);
+        match Box::pin(self.shared_poll(&mut seen, ends_at)).await {
             Ok(()) => Ok(ends_at.saturating_sub(self.runtime.now())),
             Err(tally) => Err(tally.problem(node).unavailable()),
         }
@@ -177,7 +177,7 @@ impl Router {
     pub(super) fn is_settled(&self) -> bool {
         let is_sure = self.connector.cluster_id().is_some() && !lock(&self.cache).must_identify;
         if self.has_plain_addresses {
-            return is_sure && self.rounds.has_asked_members.load(Ordering::Acquire);
+            return is_sure && self.polls.has_asked_members.load(Ordering::Acquire);
         }
         is_sure || self.connector.addresses_to_compare().is_empty()
     }
@@ -187,47 +187,47 @@ impl Router {
             .with_plain(self.connector.plain_addresses())
     }
 
-    /// Returns the result of a round that is newer than round number `seen`. Runs a new round if no such
+    /// Returns the result of a poll that is newer than poll number `seen`. Runs a new poll if no such
     /// result is available.
-    async fn shared_round(&self, seen: &mut u64, ends_at: Duration) -> Choice {
+    async fn shared_poll(&self, seen: &mut u64, ends_at: Duration) -> Choice {
         let left = self.time_until(ends_at);
-        let Some(mut undecided) = within(&*self.runtime, left, self.rounds.undecided.lock()).await
+        let Some(mut undecided) = within(&*self.runtime, left, self.polls.undecided.lock()).await
         else {
             return Err(self.tally());
         };
         if self.is_settled() {
             return Ok(());
         }
-        let ended = self.rounds.ended.load(Ordering::Relaxed);
+        let ended = self.polls.ended.load(Ordering::Relaxed);
         let choice = match undecided.take().filter(|_| ended > *seen) {
             Some(tally) => Err(tally),
             None => {
-                let choice = self.round(ends_at).await;
-                self.rounds.ended.fetch_add(1, Ordering::Relaxed);
+                let choice = self.poll(ends_at).await;
+                self.polls.ended.fetch_add(1, Ordering::Relaxed);
                 choice
             }
         };
-        *seen = self.rounds.ended.load(Ordering::Relaxed);
+        *seen = self.polls.ended.load(Ordering::Relaxed);
         *undecided = choice.as_ref().err().cloned();
         choice
     }
 
     /// Asks all addresses once, and restricts the connector if their answers allow a choice.
-    async fn round(&self, ends_at: Duration) -> Choice {
+    async fn poll(&self, ends_at: Duration) -> Choice {
         let mut tally = self.tally();
         let Some(chosen) = self.ask(&mut tally, ends_at).await else { return Err(tally) };
         let disagreement = tally.disagreement();
         if let Some(disagreement) = &disagreement {
             tracing::warn!(%chosen, "{}", disagreement.text);
         }
-        self.rounds.has_asked_members.store(false, Ordering::Release);
+        self.polls.has_asked_members.store(false, Ordering::Release);
         self.stay_in(chosen, disagreement);
         if self.has_plain_addresses {
             let left = self.time_until(ends_at);
             // An error is ignored. If a node later names a leader that the client does not know, the operation
             // asks for the members again.
             let _ = self.ask_for_members(left.min(self.call_timeout())).await;
-            self.rounds.has_asked_members.store(true, Ordering::Release);
+            self.polls.has_asked_members.store(true, Ordering::Release);
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ impl Router {
 
     /// Records that `node` has answered. Without a chosen cluster, the first answer restricts the connector.
     pub(super) fn stay_with(&self, node: NodeId) {
-        let has_answer = &self.rounds.has_answer;
+        let has_answer = &self.polls.has_answer;
         let is_first =
             !has_answer.load(Ordering::Relaxed) && !has_answer.swap(true, Ordering::Relaxed);
         if is_first && self.connector.cluster_id().is_none() {
@@ -318,7 +318,7 @@ impl Router {
 #[cfg(feature = "hosts")]
 impl super::Client<()> {
     /// Like [`Connector::call`](crate::transport::Connector::call), but first chooses a cluster. If no address has
-    /// answered that round, the call is still made, because its own error is more precise.
+    /// answered that poll, the call is still made, because its own error is more precise.
     pub(crate) fn call_in_one_cluster(
         &self,
         to: NodeId,
@@ -328,9 +328,9 @@ impl super::Client<()> {
         Box::pin(async move {
             let router = &*self.router;
             let ends_at = router.runtime.now().saturating_add(timeout);
-            let mut seen = router.rounds.ended.load(Ordering::Relaxed);
+            let mut seen = router.polls.ended.load(Ordering::Relaxed);
             if !router.is_settled()
-                && let Err(tally) = router.shared_round(&mut seen, ends_at).await
+                && let Err(tally) = router.shared_poll(&mut seen, ends_at).await
                 && (tally.disagreement().is_some() || router.time_until(ends_at).is_zero())
             {
                 let Reason { cause, text } = tally.problem(Some(to));

@@ -1,5 +1,5 @@
-//! The order in which an operation calls the nodes, and its pauses. There is a pause after each round, and a
-//! round consists of as many calls as there are nodes.
+//! The order in which an operation calls the nodes, and its pauses. There is a pause after each attempt, and a
+//! attempt consists of as many calls as there are nodes.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(super) struct Route {
     /// that it is not the leader does not count. If this is `false` at the deadline, the next operation first
     /// asks the addresses which nodes listen there.
     pub(super) was_attempted: bool,
-    /// The number of pauses so far, which is also the number of finished rounds.
+    /// The number of pauses so far, which is also the number of finished attempts.
     pauses: u32,
 }
 
@@ -74,15 +74,15 @@ impl Route {
         self.count(nodes)
     }
 
-    /// Prepares the round after a pause, and returns two values. The first is the node to ask for the current
-    /// members, if any. The second says whether the round calls all known nodes, and not only the members.
-    pub(super) fn next_round(&mut self) -> (Option<NodeId>, bool) {
-        const ROUNDS_OF_MEMBERS: u32 = 4;
+    /// Prepares the attempt after a pause, and returns two values. The first is the node to ask for the current
+    /// members, if any. The second says whether the attempt calls all known nodes, and not only the members.
+    pub(super) fn next_attempt(&mut self) -> (Option<NodeId>, bool) {
+        const ATTEMPTS_OF_MEMBERS: u32 = 4;
         let responder = self.responder.take();
-        // If no member answers, or the members fail for several rounds, the list of members may be outdated.
+        // If no member answers, or the members fail for several attempts, the list of members may be outdated.
         // The client then calls all known nodes.
-        let calls_all = responder.is_none() || self.pauses >= ROUNDS_OF_MEMBERS;
-        // If only the first round has failed, the client does not ask for the members yet. The likely cause
+        let calls_all = responder.is_none() || self.pauses >= ATTEMPTS_OF_MEMBERS;
+        // If only the first attempt has failed, the client does not ask for the members yet. The likely cause
         // is an election, so the client first calls the known members again.
         (responder.filter(|_| self.pauses != 1), calls_all)
     }
@@ -130,7 +130,7 @@ mod tests {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     #[test]
-    fn pause_follows_each_round_and_doubles_up_to_limit() {
+    fn pause_follows_each_attempt_and_doubles_up_to_limit() {
         let options = ClientOptions::default();
         let mut route = Route::new(&options);
         let mut node = NodeId(2);

@@ -33,14 +33,14 @@ pub(super) enum Step {
     LearnAddress(NodeId),
     /// Wait until the connector has room for a call to the node, and report to [`Search::waited`].
     AwaitRoom,
-    /// Report the nodes of the next round to [`Search::use_nodes`], pause, and call the node.
+    /// Report the nodes of the next attempt to [`Search::use_nodes`], pause, and call the node.
     Pause {
         length: Duration,
         /// The node to ask for the members first.
         to_ask: Option<NodeId>,
-        /// Whether the round includes all known nodes, and not only the members.
+        /// Whether the attempt includes all known nodes, and not only the members.
         calls_all: bool,
-        /// Whether a node has answered `Busy` in the round that has ended.
+        /// Whether a node has answered `Busy` in the attempt that has ended.
         was_busy: bool,
     },
     Done(Bytes),
@@ -50,13 +50,13 @@ pub(super) struct Search {
     plan: Plan,
     route: Route,
     node: NodeId,
-    /// The nodes of this round, sorted.
+    /// The nodes of this attempt, sorted.
     nodes: Vec<NodeId>,
     /// Set as soon as a call may have taken effect. It holds the reason why the outcome is unknown.
     maybe: Option<String>,
     /// The nodes that cannot read the request, each with its error.
     incompatible: BTreeMap<NodeId, ClientError>,
-    /// The nodes that were unreachable in this round.
+    /// The nodes that were unreachable in this attempt.
     unreachable: BTreeSet<NodeId>,
     /// Why the latest call has failed. This text becomes the error at the deadline.
     last: Reason,
@@ -64,7 +64,7 @@ pub(super) struct Search {
     refusal: Option<Reason>,
     /// The text of the latest `Busy`.
     busy: Option<Reason>,
-    /// Whether a node has answered `Busy` in this round.
+    /// Whether a node has answered `Busy` in this attempt.
     was_busy: bool,
     /// The time at which nodes began to deny secure connections, and the nodes that have done so since.
     denied: Option<(Duration, BTreeSet<NodeId>)>,
@@ -115,7 +115,7 @@ impl Search {
             (Ok(response), maybe) => Ok(Answered { response, resent: maybe.is_some() }),
             (Err(_), Some(reason)) => Err(ClientError::Maybe {
                 reason: match self.busy {
-                    Some(busy) => format!("{}; another attempt: {reason}", busy.text),
+                    Some(busy) => format!("{}; another call: {reason}", busy.text),
                     None => reason,
                 },
             }),
@@ -314,7 +314,7 @@ impl Search {
         }
         let Some(length) = pause else { return Ok(Step::Call) };
         self.unreachable.clear();
-        let (to_ask, calls_all) = self.route.next_round();
+        let (to_ask, calls_all) = self.route.next_attempt();
         let was_busy = std::mem::take(&mut self.was_busy);
         Ok(Step::Pause { length, to_ask, calls_all, was_busy })
     }

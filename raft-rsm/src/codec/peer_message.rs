@@ -48,7 +48,7 @@ pub struct SupportedVersions {
     pub(crate) library: u32,
     /// Whether the node can follow `library`, but asks the leader not to put it in force.
     pub(crate) holds_library_back: bool,
-    /// The [`shortened`] result of [`crate::Database::migrations_checksum`].
+    /// The [`shortened`] result of [`crate::Database::dry_run_checksum`].
     pub(crate) migrations: Option<NonZeroU16>,
 }
 

@@ -1,6 +1,6 @@
 //! Reads the directory of a stopped host. All methods block, and none changes the directory.
 
-mod trial;
+mod try_restore;
 
 use std::fmt;
 use std::path::Path;

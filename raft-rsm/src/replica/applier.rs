@@ -16,7 +16,7 @@
 //! | `database.rs` | saves and commits the state of a machine that has a database |
 //! | `failure.rs` | records a failure of the database for the next start |
 //! | `install.rs` | replaces a database by the leader's snapshot, without a stored copy |
-//! | `trial.rs` | tries to restore a backup into a machine, without a node |
+//! | `try_restore.rs` | tries to restore a backup into a machine, without a node |
 
 mod apply;
 mod database;
@@ -27,7 +27,7 @@ mod queue;
 mod replay;
 mod snapshot;
 mod stopwatch;
-pub(crate) mod trial;
+pub(crate) mod try_restore;
 
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

@@ -192,7 +192,7 @@ pub(crate) trait Machine: Any + Send {
     fn uses_read_scopes(&mut self) -> bool;
     fn wants_commit(&mut self) -> bool;
     fn wants_reader(&mut self) -> bool;
-    fn migrations_checksum(&mut self) -> Option<u32>;
+    fn dry_run_checksum(&mut self) -> Option<u32>;
     fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String>;
     #[cfg(feature = "hosts")]
     fn share_process(&mut self);
@@ -333,8 +333,8 @@ impl<M: StateMachine> Machine for M {
         self.database().is_some_and(|database| database.uses_read_scopes())
     }
 
-    fn migrations_checksum(&mut self) -> Option<u32> {
-        self.database()?.migrations_checksum()
+    fn dry_run_checksum(&mut self) -> Option<u32> {
+        self.database()?.dry_run_checksum()
     }
 
     fn try_migrations(&mut self, context: &Context, is_upgrade: bool) -> Result<(), String> {

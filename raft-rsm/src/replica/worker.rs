@@ -1,11 +1,11 @@
 //! A worker is one task that owns the drivers of many replicas. A single node is a worker with one replica.
 //!
-//! The replicas of a worker share its mailbox, its timer, and the buffers that a driver round needs
+//! The replicas of a worker share its mailbox, its timer, and the buffers that a driver pass needs
 //! (`Lists`). So an idle replica costs no task and no timer, and a busy replica finds these buffers in the
 //! processor's cache.
 //!
 //! A replica is *ready* if it has inputs, was woken, or has reached its deadline. The worker visits the
-//! replicas in the order in which they became ready. A *visit* runs at most one round of the driver, so a
+//! replicas in the order in which they became ready. A *visit* runs at most one pass of the driver, so a
 //! busy replica cannot keep the others waiting.
 
 mod deadlines;

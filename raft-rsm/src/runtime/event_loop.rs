@@ -1,21 +1,21 @@
 //! Runs the tasks, timers and sockets of a node on one thread.
 //!
-//! The loop works in rounds: it waits for sockets and timers, and then runs the tasks that are ready.
-//! So a message passes from the reading task through the driver to the writing task in one round, without a
+//! The loop works in iterations: it waits for sockets and timers, and then runs the tasks that are ready.
+//! So a message passes from the reading task through the driver to the writing task in one iteration, without a
 //! thread switch.
 //!
 //! A task may call user code that blocks, or many tasks may need the CPU at once. Neither must stop the
-//! heartbeats. So if a round lasts too long, a *standby* thread takes over the loop. If its first round lasts
-//! too long as well, each ready task runs on a thread of its own for a while. One long round is not enough for
+//! heartbeats. So if an iteration lasts too long, a *standby* thread takes over the loop. If its first iteration lasts
+//! too long as well, each ready task runs on a thread of its own for a while. One long iteration is not enough for
 //! that, because a busy computer often causes one. Dozens of new threads, each with new memory, would then cause
-//! the next long round.
+//! the next long iteration.
 //!
 //! Each thread that runs the loop has a number, its *generation*, and only the thread of the current
 //! generation may continue. A takeover increases the current generation, which the old thread checks after
 //! each task. Without this check, the old thread would continue the loop when its task returns, and two
 //! threads would wait for the same sockets.
 //!
-//! `poller.rs` waits for the sockets, and `task.rs` polls one task. `lone_write.rs` explains when a round ends
+//! `poller.rs` waits for the sockets, and `task.rs` polls one task. `lone_write.rs` explains when an iteration ends
 //! with a write to the disk.
 
 mod lone_write;
@@ -44,12 +44,12 @@ use super::timer::OwnedTimer;
 use super::{Job, Runtime};
 use crate::sync::{OnDrop, lock};
 
-/// The standby thread checks the loop's progress at this interval. So that thread takes over once a round has
+/// The standby thread checks the loop's progress at this interval. So that thread takes over once an iteration has
 /// lasted between one and two intervals.
-const ROUND_MAX: Duration = Duration::from_millis(10);
+const ITERATION_MAX: Duration = Duration::from_millis(10);
 
-/// Replaces [`ROUND_MAX`] after [`EventLoop::expect_long_rounds`].
-const LONG_ROUND_MAX: Duration = Duration::from_millis(50);
+/// Replaces [`ITERATION_MAX`] after [`EventLoop::expect_long_iterations`].
+const LONG_ITERATION_MAX: Duration = Duration::from_millis(50);
 
 /// How long the tasks run on separate threads after two takeovers in a row.
 const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
@@ -57,7 +57,7 @@ const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
 /// The pause before the next attempt to start the standby thread.
 const STANDBY_AGAIN: Duration = Duration::from_secs(1);
 
-/// The maximum number of passes over the ready tasks in one round, and again after its lone write. Without this
+/// The maximum number of passes over the ready tasks in one iteration, and again after its lone write. Without this
 /// limit, tasks that are always ready would starve the sockets and timers. The passes must suffice to take a
 /// message from its reader through the driver to its writer, which yields once.
 const PASSES_MAX: usize = 5;
@@ -87,23 +87,23 @@ struct State {
     /// Identifies the thread that runs the loop. A thread that was started for an earlier generation must
     /// leave the loop.
     generation: u64,
-    /// Incremented for each round, and for each task that is handed to another thread. The standby thread takes
-    /// over if a round is running and this counter has not changed since its previous check.
+    /// Incremented for each iteration, and for each task that is handed to another thread. The standby thread takes
+    /// over if an iteration is running and this counter has not changed since its previous check.
     progress: u64,
-    /// Whether the standby thread sleeps until the next round begins.
+    /// Whether the standby thread sleeps until the next iteration begins.
     is_standby_parked: bool,
-    /// Whether the latest round would go on if a task blocked.
+    /// Whether the latest iteration would go on if a task blocked.
     tasks_may_block: bool,
-    /// Whether no round has ended since the latest takeover.
+    /// Whether no iteration has ended since the latest takeover.
     is_taken_over: bool,
-    /// Set by [`EventLoop::expect_long_rounds`].
-    has_long_rounds: bool,
+    /// Set by [`EventLoop::expect_long_iterations`].
+    has_long_iterations: bool,
     /// The [`Job::LoneWrite`] that the loop's thread carries out once its tasks are idle.
     lone_write: Option<Work>,
     write_time: WriteTime,
 }
 
-/// The threads on which a round runs its work.
+/// The threads on which an iteration runs its work.
 #[derive(Copy, Clone, PartialEq)]
 enum Threads {
     /// The loop's thread runs the tasks and the lone write.
@@ -122,10 +122,10 @@ enum Phase {
     /// The thread is blocked waiting for sockets and timers. It must be interrupted before it can do any other
     /// work.
     Waiting,
-    /// The thread will begin a round without waiting, so it needs no interruption.
+    /// The thread will begin an iteration without waiting, so it needs no interruption.
     Awake,
     /// The thread runs tasks.
-    Round,
+    Iteration,
 }
 
 impl EventLoop {
@@ -141,11 +141,11 @@ impl EventLoop {
         Ok(EventLoop(Arc::new(Shared { threads, timer, poller, state, changed })))
     }
 
-    /// Makes the standby thread wait longer before it takes over. A busy host has long rounds although no
+    /// Makes the standby thread wait longer before it takes over. A busy host has long iterations although no
     /// task blocks. Takeovers would start further threads, which would only slow the host down.
     #[cfg(feature = "hosts")]
-    pub(crate) fn expect_long_rounds(&self) {
-        lock(&self.0.state).has_long_rounds = true;
+    pub(crate) fn expect_long_iterations(&self) {
+        lock(&self.0.state).has_long_iterations = true;
     }
 }
 
@@ -194,8 +194,10 @@ impl Runtime for EventLoop {
             lock(&shared.state).write_time.add(took);
         });
         let mut state = lock(&self.0.state);
-        // During a round, the loop needs no interruption, because `end_round` will see the write.
-        if state.phase == Phase::Round && state.write_time.is_short() && state.lone_write.is_none()
+        // During an iteration, the loop needs no interruption, because `end_iteration` will see the write.
+        if state.phase == Phase::Iteration
+            && state.write_time.is_short()
+            && state.lone_write.is_none()
         {
             state.lone_write = Some(timed);
         } else {
@@ -240,7 +242,7 @@ impl Shared {
         }
     }
 
-    /// If the loop is waiting, wakes it so that it begins a round.
+    /// If the loop is waiting, wakes it so that it begins an iteration.
     fn interrupt(&self, mut state: MutexGuard<'_, State>) {
         if state.phase == Phase::Waiting {
             state.phase = Phase::Awake;
@@ -263,11 +265,11 @@ impl Shared {
                 (false, 0) => Threads::LoopWithoutStandby,
                 (false, _) => Threads::Loop,
             };
-            let Some(state) = self.run_round(generation, threads) else { return };
+            let Some(state) = self.run_iteration(generation, threads) else { return };
             if state.tasks.is_empty() || self.threads.has_ended() {
                 return self.stop(state);
             }
-            let is_idle = end_round(state) == Phase::Waiting;
+            let is_idle = end_iteration(state) == Phase::Waiting;
             // `phase` must be set to `Waiting` before `next_wait` is called. If another thread registers a
             // sleep just after that call, `timeout` misses the sleep. But that thread then sees `Waiting`, and
             // interrupts the wait below.
@@ -303,9 +305,9 @@ impl Shared {
 
     /// Runs the ready tasks, and then the lone write. Returns `None` if another thread has taken over
     /// meanwhile.
-    fn run_round(&self, generation: u64, threads: Threads) -> Option<MutexGuard<'_, State>> {
+    fn run_iteration(&self, generation: u64, threads: Threads) -> Option<MutexGuard<'_, State>> {
         let mut state = lock(&self.state);
-        state.phase = Phase::Round;
+        state.phase = Phase::Iteration;
         state.progress += 1;
         state.tasks_may_block = threads != Threads::LoopWithoutStandby;
         if mem::take(&mut state.is_standby_parked) {
@@ -361,20 +363,22 @@ impl Shared {
         Some(state)
     }
 
-    /// The body of the standby thread: watches this generation's loop thread, and takes over if a round lasts
+    /// The body of the standby thread: watches this generation's loop thread, and takes over if an iteration lasts
     /// too long.
     fn stand_by(self: &Arc<Self>, generation: u64) {
         let mut state = lock(&self.state);
         loop {
             let progress = state.progress;
-            let round_max = if state.has_long_rounds { LONG_ROUND_MAX } else { ROUND_MAX };
-            let waited =
-                self.changed.wait_timeout_while(state, round_max, |it| it.generation == generation);
+            let iteration_max =
+                if state.has_long_iterations { LONG_ITERATION_MAX } else { ITERATION_MAX };
+            let waited = self
+                .changed
+                .wait_timeout_while(state, iteration_max, |it| it.generation == generation);
             (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
             if state.generation != generation {
                 return;
             }
-            if state.phase != Phase::Round {
+            if state.phase != Phase::Iteration {
                 state.is_standby_parked = true;
                 let is_parked =
                     |it: &mut State| it.is_standby_parked && it.generation == generation;
@@ -425,8 +429,8 @@ impl Shared {
     }
 }
 
-/// Returns the phase after a round. The loop may wait only if it has no work left.
-fn end_round(mut state: MutexGuard<'_, State>) -> Phase {
+/// Returns the phase after an iteration. The loop may wait only if it has no work left.
+fn end_iteration(mut state: MutexGuard<'_, State>) -> Phase {
     state.is_taken_over = false;
     let is_idle = state.ready.is_empty() && state.lone_write.is_none();
     state.phase = if is_idle { Phase::Waiting } else { Phase::Awake };

@@ -3,7 +3,7 @@
 //!
 //! A node with data restarts. A node without data is *empty*. An empty node picks a random incarnation, and
 //! opens its port. It then asks the *listed nodes*, which are those in the user's `Cluster`, in repeated
-//! rounds, until it knows enough to create its data directory.
+//! polls, until it knows enough to create its data directory.
 //!
 //! Invariant: a node founds a cluster only if all listed nodes were empty at one moment. Suppose that two of
 //! three nodes have lost their disks, and the third is slow to answer. If a majority of empty nodes sufficed,
@@ -12,16 +12,16 @@
 //! | file | contents |
 //! |---|---|
 //! | `empty.rs` | how an empty node answers the other nodes |
-//! | `round.rs` | one round of questions to the other nodes |
-//! | `decision.rs` | the rules that turn a round's answers into a decision |
+//! | `poll.rs` | one poll of questions to the other nodes |
+//! | `decision.rs` | the rules that turn a poll's answers into a decision |
 //! | `rejoin.rs` | asks the leader to replace the node's former incarnation with the new one |
 //! | `claims.rs` | detects that the node has founded a cluster alone, although it is a member of another cluster |
 
 mod claims;
 mod decision;
 mod empty;
+mod poll;
 mod rejoin;
-mod round;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use raft_core::{Configuration, Incarnation, NodeId};
 
 use self::decision::{Decision, Own};
 use self::empty::{Empty, EmptyNode};
-use self::round::Asker;
+use self::poll::Asker;
 use crate::program::Program;
 use crate::storage::{EmptyDir, Env, FileStorage, FileStorageOptions};
 use crate::transport::TransportFactory;
@@ -106,16 +106,16 @@ impl Automatic {
         };
         say("answers from the listed nodes".to_owned());
         let mut asker = Asker::new(self, own.id);
-        // The first configuration of the new cluster, if the previous round has decided to found one. A
-        // second round must confirm this configuration.
+        // The first configuration of the new cluster, if the previous poll has decided to found one. A
+        // second poll must confirm this configuration.
         let mut suggested = None;
         loop {
             let foundings = empty.foundings();
-            let round = asker.round(suggested.is_some()).await;
-            let found = match (own.decide(&round), suggested.take()) {
+            let poll = asker.poll(suggested.is_some()).await;
+            let found = match (own.decide(&poll), suggested.take()) {
                 (Decision::Join(cluster, configuration), _) => Some((cluster, configuration)),
-                // All nodes were empty in two consecutive rounds, with the same incarnations. So
-                // they were all empty at one moment, between the rounds. One round would not prove
+                // All nodes were empty in two consecutive polls, with the same incarnations. So
+                // they were all empty at one moment, between the polls. One poll would not prove
                 // this, because its answers come at different times.
                 (Decision::Found(first), Some(before)) if first == before => {
                     Some((decision::founding_id(&first), first))

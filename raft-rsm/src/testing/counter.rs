@@ -1,4 +1,4 @@
-//! A state machine for the tests of this workspace that need a running replica.
+//! A state machine for tests that need a running replica, such as those of a storage or a transport.
 
 use std::io;
 

@@ -6,7 +6,7 @@
 //! | `key` | creates cluster keys, and signs certificates with them |
 //! | `credentials` | builds the rustls configurations, and verifies certificates against the certificate authorities |
 //! | `revocations` | checks the revocation lists |
-//! | `trial` | tests the files with an in-memory handshake |
+//! | `self_test` | tests the files with an in-memory handshake |
 //! | `reload` | decides which changed files take effect |
 //! | `certificate` | checks which node or client a certificate identifies |
 //! | `connection` | encrypts one connection, and notices when its certificates become invalid |
@@ -22,7 +22,7 @@ mod files;
 mod key;
 mod reload;
 mod revocations;
-mod trial;
+mod self_test;
 mod unsupported;
 mod x509;
 
@@ -45,7 +45,7 @@ use self::files::{CERTIFICATE, Files, file_of};
 use self::key::AnyName;
 use self::reload::Reload;
 use self::revocations::Issuers;
-use self::trial::Owner;
+use self::self_test::Owner;
 use super::net::security::{Cipher, Denial, DenialKind, MaybeTls, Security};
 use crate::sync::lock;
 use crate::{Principal, TlsStatus};
@@ -310,7 +310,7 @@ fn watch(shared: &Weak<Shared>) {
 }
 
 impl Shared {
-    /// Starts to use each changed file that passes its *trial*, an in-memory test handshake: see `trial.rs`.
+    /// Starts to use each changed file that passes its *self-test*, an in-memory test handshake: see `self_test.rs`.
     fn adopt(&self, used: &mut Files, read: &Files) -> Result<(), TlsError> {
         let old = Arc::clone(&lock(&self.current));
         let owner = self.owner.get();

@@ -303,7 +303,7 @@ fn back_up(from: &TestDisk, to: &TestDisk) -> Result<Inspection, StorageError> {
 
 fn copy_back(backup: &TestDisk, to: &TestDisk) -> Result<(), StorageError> {
     let dir = options().dir;
-    Restore::begin_within(&*to.life(), &dir)?.copy_between(backup.life(), &dir, to.life()).map(drop)
+    Restore::between(backup.life(), &dir, to.life(), &dir)
 }
 
 #[test]

@@ -21,7 +21,7 @@ use super::currency::{Reached, Remarks};
 use super::group_list::{GroupList, groups};
 use super::inspect::{summary_json, summary_text};
 use super::stopped_host;
-use super::trial::Checked;
+use super::try_restore::Checked;
 use super::view::{addresses, ask_all, freshest, no_members, reason, tls_refusals};
 use crate::addresses::list;
 use crate::client::{Trust, for_each_node};

@@ -10,7 +10,7 @@ use raft_rsm::storage::StorageError;
 use serde_json::json;
 
 use super::inspect::log_range;
-use super::trial::Machines;
+use super::try_restore::Machines;
 use super::view::in_words;
 use crate::failure::Failure;
 use crate::output::print_line;

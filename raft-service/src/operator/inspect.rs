@@ -17,7 +17,7 @@ use super::backup_set::BackupSet;
 use super::entries::{Lines, print_entries};
 use super::group_list::{GroupList, groups};
 use super::stopped_host;
-use super::trial::{Checked, Machines, NO_MACHINE, outcome_of_groups, try_group, warnings};
+use super::try_restore::{Checked, Machines, NO_MACHINE, outcome_of_groups, try_group, warnings};
 use super::view::in_words;
 use crate::command_line::named;
 use crate::failure::Failure;

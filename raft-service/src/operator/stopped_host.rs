@@ -19,7 +19,7 @@ use super::currency::{Reached, Remarks};
 use super::entries::{Lines, print_entries};
 use super::group_list::GroupList;
 use super::inspect::{log_json, log_range, members, print_groups};
-use super::trial::{Checked, outcome_of_groups, warnings};
+use super::try_restore::{Checked, outcome_of_groups, warnings};
 use crate::failure::Failure;
 use crate::output::{print_line, table};
 use crate::report::log_end_json;

@@ -232,13 +232,13 @@ pub(super) fn in_words(configuration: &Configuration) -> String {
 /// Fails only if the client's address list has no node ids, and the client cannot learn the ids from the
 /// nodes.
 pub(super) async fn ask_all(client: &Client) -> Result<Statuses, ClientError> {
-    const ROUNDS_MAX: usize = 3;
+    const ATTEMPTS_MAX: usize = 3;
     if client.nodes().is_empty() {
         client.discover().await?;
     }
     let mut statuses = BTreeMap::new();
     let mut learned = Vec::new();
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         let nodes = client.nodes();
         let is_unknown = |id: &NodeId| !matches!(statuses.get(id), Some(Ok(_)));
         let unknown: Vec<_> = nodes.into_iter().filter(is_unknown).collect();

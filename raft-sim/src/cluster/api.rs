@@ -212,7 +212,6 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Waits until there is a leader, and returns it.
-    #[doc(hidden)]
     pub async fn wait_for_leader(&self) -> NodeId {
         loop {
             if let Some(leader) = self.leader() {
@@ -223,7 +222,6 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Starts a task outside the nodes. The task keeps running even if the returned receiver is dropped.
-    #[doc(hidden)]
     pub fn spawn<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,

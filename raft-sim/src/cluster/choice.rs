@@ -42,15 +42,15 @@ struct Choice {
     /// How many foreign nodes had started when the client chose its cluster. The choice holds only until
     /// another foreign node starts. The client must then choose again, like a new client.
     holds_for: Option<u64>,
-    /// The recent rounds of `identify` calls, by their start time. There can be several, because clients can
+    /// The recent polls of `identify` calls, by their start time. There can be several, because clients can
     /// share a connector.
-    rounds: BTreeMap<Duration, Round>,
+    polls: BTreeMap<Duration, Poll>,
 }
 
 /// The requests that a client has sent at one moment to identify the nodes.
 #[derive(Default)]
-struct Round {
-    /// The longest timeout among the requests of this round.
+struct Poll {
+    /// The longest timeout among the requests of this poll.
     wait: Duration,
     has_foreign_node: bool,
     /// How many nodes of the cluster have neither answered nor failed.
@@ -58,9 +58,9 @@ struct Round {
     is_answered: bool,
 }
 
-impl Round {
+impl Poll {
     /// Whether only a foreign node has answered in time, so that the client had to choose the foreign
-    /// cluster. `age` is the time since the round began.
+    /// cluster. `age` is the time since the poll began.
     fn is_misleading(&self, age: Duration) -> bool {
         let has_waited = self.open == 0 || age >= OTHERS_WAIT_MAX.min(self.wait / 2);
         self.has_foreign_node && !self.is_answered && has_waited
@@ -102,12 +102,12 @@ impl Comparing {
         let began_at = self.cluster.now();
         let foreign = cluster.other_cluster_at(node);
         {
-            let rounds = &mut self.choice().rounds;
-            rounds.retain(|at, round| *at + round.wait + LATENCY >= began_at);
-            let round = rounds.entry(began_at).or_default();
-            round.wait = round.wait.max(wait);
-            round.has_foreign_node |= foreign.is_some();
-            round.open += usize::from(foreign.is_none());
+            let polls = &mut self.choice().polls;
+            polls.retain(|at, poll| *at + poll.wait + LATENCY >= began_at);
+            let poll = polls.entry(began_at).or_default();
+            poll.wait = poll.wait.max(wait);
+            poll.has_foreign_node |= foreign.is_some();
+            poll.open += usize::from(foreign.is_none());
         }
         if let Some(foreign) = foreign {
             cluster.sleep(LATENCY).await;
@@ -117,9 +117,9 @@ impl Comparing {
         }
         let answer = select(self.asker.status(node).boxed(), cluster.sleep(wait)).await;
         let is_answered = matches!(answer, Either::Left((Ok(_), _)));
-        if let Some(round) = self.choice().rounds.get_mut(&began_at) {
-            round.open -= 1;
-            round.is_answered = round.is_answered || is_answered;
+        if let Some(poll) = self.choice().polls.get_mut(&began_at) {
+            poll.open -= 1;
+            poll.is_answered = poll.is_answered || is_answered;
         }
         is_answered.then_some(CLUSTER)
     }
@@ -170,7 +170,7 @@ impl Connector for Comparing {
         let mut choice = self.choice();
         choice.has_chosen = true;
         choice.holds_for = arrivals.filter(|_| cluster == CLUSTER);
-        let is_misled = choice.rounds.iter().any(|(at, round)| round.is_misleading(now - *at));
+        let is_misled = choice.polls.iter().any(|(at, poll)| poll.is_misleading(now - *at));
         if cluster != CLUSTER && !is_misled {
             self.report("chooses another cluster, although nodes of its own could answer");
         }

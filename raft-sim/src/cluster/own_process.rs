@@ -71,8 +71,11 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Hands `command` to a node, which forwards it to the leader. The examples' workloads use this method.
-    #[doc(hidden)]
+    /// Hands `command` to a node, which forwards it to the leader, as a service's HTTP port does. With an
+    /// `idempotency_key`, a repetition gets the first response.
+    ///
+    /// # Errors
+    /// Those of [`raft_rsm::Forwarding::propose`], and [`ProposeError::Stopped`] if the node does not run.
     pub async fn forward_with_key(
         &self,
         id: NodeId,

@@ -248,7 +248,7 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
         self.machine().database().map_or(is_drawn, |own| own.uses_read_scopes())
     }
 
-    fn migrations_checksum(&self) -> Option<u32> {
+    fn dry_run_checksum(&self) -> Option<u32> {
         Some(1 + u32::from(self.has_faulty_migration))
     }
 

@@ -215,7 +215,7 @@ fn trial_that_has_ended_its_process_fails_once() {
     let dir = tempfile::tempdir().unwrap();
     let mut machine = Sqlite::<Corrected>::default();
     machine.open(Some(dir.path())).unwrap();
-    let checksum = machine.migrations_checksum().unwrap();
+    let checksum = machine.dry_run_checksum().unwrap();
     std::fs::write(dir.path().join("trial"), checksum.to_le_bytes()).unwrap();
     let mut trial = || while_in_force(2, || machine.try_migrations(&CONTEXT, true));
     assert!(trial().unwrap_err().contains("has ended"));

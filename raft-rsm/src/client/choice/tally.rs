@@ -10,7 +10,7 @@ use crate::error::{Cause, Reason};
 use crate::transport::IdentifyError;
 use crate::{ClusterId, Identity, Status};
 
-/// The answers of the client's addresses in one round.
+/// The answers of the client's addresses in one poll.
 #[derive(Clone, Debug)]
 pub(in crate::client) struct Tally {
     asked: Vec<Asked>,
@@ -94,7 +94,7 @@ impl Tally {
     /// Chooses a cluster after the wait for answers has ended and [`Tally::decided`] has found none.
     pub(super) fn concluded(&self) -> Option<ClusterId> {
         // Even if all answers name one cluster, the client does not choose it while a node is busy. That node
-        // may belong to another cluster, and will probably answer in the next round.
+        // may belong to another cluster, and will probably answer in the next poll.
         self.only().filter(|_| self.own.is_none() && !self.has_busy_node())
     }
 
@@ -102,7 +102,7 @@ impl Tally {
         self.failures(Obstacle::TooManyConnections) > 0
     }
 
-    /// Returns whether further rounds will probably fail too, until an operator corrects the addresses or
+    /// Returns whether further polls will probably fail too, until an operator corrects the addresses or
     /// the certificates.
     pub(super) fn needs_operator(&self) -> bool {
         let is_ambiguous = self.own.is_none() && self.clusters().len() > 1;

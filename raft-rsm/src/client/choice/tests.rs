@@ -248,7 +248,7 @@ fn busy_members_do_not_lock_clients_out_of_their_leader() {
 }
 
 #[test]
-fn concurrent_operations_share_one_round() {
+fn concurrent_operations_share_one_poll() {
     let (world, client) = World::new(&[At::Slow(OURS); 3]);
     let results = world.run(future::join_all((0..10).map(|_| client.propose(&()))));
     assert!(results.iter().all(Result::is_ok));

@@ -147,7 +147,7 @@ impl HostClient {
         let mut silent_since = BTreeMap::new();
         let mut tried: BTreeSet<GroupId> = BTreeSet::new();
         let mut moves = 0;
-        for round in 0..SEARCHES_MAX {
+        for attempt in 0..SEARCHES_MAX {
             let Search { affected, remaining, targets, respondents, unlisted, mut silent, error } =
                 self.search(hosts).await?;
             let now = self.runtime.now();
@@ -162,7 +162,7 @@ impl HostClient {
             tried.extend(new.iter().copied());
             if !new.is_empty() {
                 let report = |moved: &_| progress(moved, moves);
-                let plan = Plan::new(targets, &affected, hosts, round == 0 && error.is_none());
+                let plan = Plan::new(targets, &affected, hosts, attempt == 0 && error.is_none());
                 let moved = self.move_all(new, hosts, plan, report).await;
                 // An error from the search takes precedence over an error from a move. The search's error is
                 // not returned earlier, so that the groups that were found still get moved.

@@ -59,9 +59,7 @@ impl Groups {
             let restored = async {
                 let target = Arc::clone(fs);
                 let to = dir.clone();
-                let copy = move || {
-                    Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target)
-                };
+                let copy = move || Restore::between(source, &backup, target, &to);
                 self.backup_work(group, copy).await?;
                 let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
                 let identity = recovery.begin_cluster_as(host, &members).await?.identity;

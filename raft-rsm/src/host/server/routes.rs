@@ -2,7 +2,7 @@
 //!
 //! Each packet between hosts carries a group id, which [`Routes`] uses to deliver the packet to the right
 //! replica. Packets with the reserved id [`GroupId::HOST`] are addressed to the host itself: see
-//! `link/beat.rs`.
+//! `codec/host_message.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -166,14 +166,14 @@ pub(crate) struct HostLink {
 #[derive(Default)]
 struct State {
     inputs: HostInputs,
-    /// Whether the driver must run a round. After a wake-up without a permit, `inputs` may still be empty.
+    /// Whether the driver must run a pass. After a wake-up without a permit, `inputs` may still be empty.
     has_inputs: bool,
     is_closed: bool,
     waker: Option<Waker>,
     published: Published,
 }
 
-/// The inputs that the host has queued for a replica's next round.
+/// The inputs that the host has queued for a replica's next pass.
 #[derive(Default)]
 pub(crate) struct HostInputs {
     /// The latest signal from each peer.
@@ -217,7 +217,7 @@ impl HostLink {
         self.change(|inputs| inputs.add_signal(signal));
     }
 
-    /// Asks the driver to run a round. If the link already holds a permit, `permit` is dropped.
+    /// Asks the driver to run a pass. If the link already holds a permit, `permit` is dropped.
     pub(crate) fn wake(&self, permit: Option<Permit>) {
         self.change(|inputs| inputs.waking = inputs.waking.take().or(permit));
     }
@@ -236,7 +236,7 @@ impl HostLink {
         }
     }
 
-    /// Moves the new inputs into `taken`. Returns `Ready` if the host has asked for a round.
+    /// Moves the new inputs into `taken`. Returns `Ready` if the host has asked for a pass.
     pub(crate) fn poll_take(&self, cx: &mut Context<'_>, taken: &mut HostInputs) -> Poll<()> {
         let mut state = lock(&self.state);
         if state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {

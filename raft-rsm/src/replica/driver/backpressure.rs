@@ -62,7 +62,7 @@ use crate::replica::intake::Load;
 use crate::replica::request::Refusal;
 use crate::status::Status;
 
-/// While requests wait, the driver looks for late ones at this interval. It looks for room in each round.
+/// While requests wait, the driver looks for late ones at this interval. It looks for room in each pass.
 const LOOK_EACH: Duration = Duration::from_millis(20);
 
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Phase 4 of a round: starts the actions of the duties and the effects of the core, publishes the
+//! Phase 4 of a pass: starts the actions of the duties and the effects of the core, publishes the
 //! status, and starts the applier.
 
 use std::task::Context;
@@ -23,7 +23,7 @@ impl Driver {
         let effects = lists.effects.get_or_insert_default();
         self.drain_core(cx, effects);
         if self.io.has_written() {
-            // The storage has finished the write at once, so its result needs no round of its own.
+            // The storage has finished the write at once, so its result needs no pass of its own.
             self.state.now = self.io.now();
             self.take_time_and_write_result()?;
             self.drain_core(cx, effects);
@@ -44,11 +44,11 @@ impl Driver {
     }
 
     /// Takes the reports of an applier that has just run in the driver's task. If all reports are
-    /// `Report::Applied`, taking them here saves a further round.
+    /// `Report::Applied`, taking them here saves a further pass.
     fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
         // Committed entries in the core, or delayed proposals, may be waiting for this `Report::Applied`.
-        // Taking the report here would not pass them on, because only a whole round does that. So if such
-        // entries or proposals exist, the report stays queued, and causes another round.
+        // Taking the report here would not pass them on, because only a whole pass does that. So if such
+        // entries or proposals exist, the report stays queued, and causes another pass.
         let is_awaited =
             self.state.queued < self.state.node.commit() || self.backpressure.load().count > 0;
         if is_awaited || !self.applying.queue.take_only_applied(reports) {
@@ -180,7 +180,7 @@ impl Driver {
     /// Returns whether the node cannot serve because one write or read of its log has taken too long. A lag is no
     /// such sign, because an overload would then make all followers unready.
     ///
-    /// The leader's heartbeats cause a round, and so a call, often enough. A node that hears none is unready anyway.
+    /// The leader's heartbeats cause a pass, and so a call, often enough. A node that hears none is unready anyway.
     fn disk_hangs(&self) -> bool {
         let state = &self.state;
         // A leader steps down at the same limit, unless it is the only voter. It then still answers reads, and no

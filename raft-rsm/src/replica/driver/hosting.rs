@@ -5,10 +5,10 @@
 //! budgets.
 //!
 //! Invariant: a host may read the driver's [`State`], but changes the driver only through the [`Settings`]
-//! that it returns, and through the methods of [`Round`]. If a host could write to the state or to the duties,
+//! that it returns, and through the methods of [`Pass`]. If a host could write to the state or to the duties,
 //! a reader of the driver would have to search the code of hosts for each field.
 
-mod round;
+mod pass;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raft_core::NodeId;
 
-pub(crate) use self::round::{DutyTimers, Round};
+pub(crate) use self::pass::{DutyTimers, Pass};
 use super::state::State;
 use crate::Options;
 use crate::replica::intake::{Batch, Intake};
@@ -37,13 +37,13 @@ pub(crate) struct Settings {
     pub(crate) is_on_host: bool,
     /// This replica's share of its host's budget for log bytes. It caps [`Options::snapshot_log_bytes`].
     pub(crate) log_share_bytes: u64,
-    /// The limit for [`RoundSummary::waiting_bytes`] that the host's memory budget leaves to this replica.
+    /// The limit for [`PassSummary::waiting_bytes`] that the host's memory budget leaves to this replica.
     pub(crate) waiting_bytes_max: usize,
     /// Whether the node may offer to take over the leadership. A host limits how many replicas do so at once.
     pub(crate) may_offer: bool,
     /// How long a busy host delays a commit notice, in case new entries can carry the commit index instead.
     pub(crate) commit_notice_delay: Duration,
-    /// Whether the replica waits for its turn on a host. If so, this round repeats no unanswered request. The
+    /// Whether the replica waits for its turn on a host. If so, this pass repeats no unanswered request. The
     /// exception is a starting replica that waits for its peers: it still repeats its status requests.
     pub(crate) is_throttled: bool,
     /// Whether the replica is waiting for a permit from the host. If so, the driver must call
@@ -66,10 +66,10 @@ impl Settings {
     };
 }
 
-/// The facts about a round that [`Hosting::end_round`] needs.
+/// The facts about a pass that [`Hosting::end_pass`] needs.
 #[derive(Copy, Clone)]
 #[cfg_attr(not(feature = "hosts"), expect(dead_code, reason = "only a host reads it"))]
-pub(crate) struct RoundSummary {
+pub(crate) struct PassSummary {
     /// Whether the duties have run.
     pub(crate) is_review: bool,
     /// Whether any caller still waits for an answer.
@@ -80,7 +80,7 @@ pub(crate) struct RoundSummary {
     pub(crate) waiting_bytes: usize,
 }
 
-/// The methods are in the order of a replica's life: its start, a round, the time between rounds, and its end.
+/// The methods are in the order of a replica's life: its start, a pass, the time between passes, and its end.
 pub(crate) trait Hosting: Send + Sync {
     /// Returns a future that completes when the driver may begin: when the host lets this replica start, or
     /// when `intake` has an input. Also returns the limits on snapshot transfers. The `options` of the host's
@@ -91,25 +91,25 @@ pub(crate) trait Hosting: Send + Sync {
         intake: Arc<Intake>,
     ) -> (BoxFuture<'static, ()>, SnapshotLimits);
 
-    /// Is called once, before the first round. May replace `options` by an equal value that other replicas
+    /// Is called once, before the first pass. May replace `options` by an equal value that other replicas
     /// share.
     fn attach(&mut self, options: &mut Arc<Options>, priority: u32) -> Settings;
 
     /// Returns the span that adds the group and the node to the log lines of the driver.
     fn span(&self, node: NodeId) -> tracing::Span;
 
-    /// Takes the inputs from the host. Returns `Ready` if they need a round.
+    /// Takes the inputs from the host. Returns `Ready` if they need a pass.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
     /// Is called before the core gets the time. May remove inputs from `batch`, and adds each peer whose host
     /// session has ended to `batch.disconnected`.
-    fn begin_round(&mut self, round: &mut Round<'_>, batch: &mut Batch) -> Settings;
+    fn begin_pass(&mut self, pass: &mut Pass<'_>, batch: &mut Batch) -> Settings;
 
     /// Reports a response of `follower` to this leader.
     fn answered(&mut self, follower: NodeId, now: Duration);
 
-    /// Is called after the core has got the packets of the round.
-    fn take_signals(&mut self, round: &mut Round<'_>) -> Settings;
+    /// Is called after the core has got the packets of the pass.
+    fn take_signals(&mut self, pass: &mut Pass<'_>) -> Settings;
 
     /// Returns when the current host session with `peer` began, or `None` if the hosts have no contact.
     fn in_contact_since(&self, peer: NodeId) -> Option<Duration>;
@@ -118,7 +118,7 @@ pub(crate) trait Hosting: Send + Sync {
     fn ignores(&self, peer: NodeId) -> bool;
 
     /// Is called after the effects. Decides whether the replica sleeps.
-    fn end_round(&mut self, round: &mut Round<'_>, summary: RoundSummary) -> Settings;
+    fn end_pass(&mut self, pass: &mut Pass<'_>, summary: PassSummary) -> Settings;
 
     /// Returns the next deadline of the core, the duties and the host. A sleeping replica may have none.
     fn next_deadline(&self, state: &State, duties: DutyTimers<'_>) -> Duration;
@@ -129,7 +129,7 @@ pub(crate) trait Hosting: Send + Sync {
     fn may_shrink(&self, state: &State) -> bool;
 
     /// Frees the log entries that a sleeping replica holds in memory.
-    fn shrink(&mut self, round: &mut Round<'_>);
+    fn shrink(&mut self, pass: &mut Pass<'_>);
 
     /// Releases the replica's permits and its shares of the host's budgets. It is safe to call this twice.
     fn stop(&mut self);

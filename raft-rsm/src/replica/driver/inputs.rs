@@ -1,4 +1,4 @@
-//! Phase 1 of a round: passes the inputs to the core. The inputs are the time, the I/O results, the applier's
+//! Phase 1 of a pass: passes the inputs to the core. The inputs are the time, the I/O results, the applier's
 //! reports and the packets. Raft gets an input through the `Node::step` in its branch here. The calls of
 //! `duties` tell the background jobs of the input (`duties/events.rs`).
 //!
@@ -15,7 +15,7 @@ use std::time::Duration;
 use raft_core::{EntryId, Envelope, Input, Message, NodeId};
 
 use super::backpressure::Operation;
-use super::{Driver, Lists, Round, review};
+use super::{Driver, Lists, Pass, review};
 use crate::codec::peer_message::PeerMessage;
 use crate::error::StopReason;
 use crate::replica::applier::{Installed, Report, Summary, Work};
@@ -31,8 +31,8 @@ impl Driver {
         // that has expired during the pause.
         self.state.now = self.io.now();
         if let Some(hosting) = &mut self.hosting {
-            let round = &mut Round::new(&mut self.state, &mut self.duties);
-            self.state.settings = hosting.begin_round(round, batch);
+            let pass = &mut Pass::new(&mut self.state, &mut self.duties);
+            self.state.settings = hosting.begin_pass(pass, batch);
         }
         self.take_time_and_write_result()?;
         self.state.update_clock();
@@ -55,8 +55,8 @@ impl Driver {
         if let Some(hosting) = &mut self.hosting
             && !self.duties.holds_heartbeat()
         {
-            let round = &mut Round::new(&mut self.state, &mut self.duties);
-            self.state.settings = hosting.take_signals(round);
+            let pass = &mut Pass::new(&mut self.state, &mut self.duties);
+            self.state.settings = hosting.take_signals(pass);
         }
         self.state.update_clock();
         Ok(())
@@ -245,7 +245,7 @@ impl Driver {
             }
             Completion::OldPeer(peer) => duties.old_peer_answered(peer, state),
             Completion::OldCaller => duties.old_caller_arrived(state),
-            // Only the host needs this input, and `Hosting::begin_round` has already handled it.
+            // Only the host needs this input, and `Hosting::begin_pass` has already handled it.
             Completion::Awaited => {}
             Completion::AskFollowers(respond) => {
                 drop(respond.send(duties.follower_statuses(state)))

@@ -362,7 +362,7 @@ impl Io {
             applier = match catch_unwind(AssertUnwindSafe(|| applier.run(until))) {
                 Ok(Some(late)) => late,
                 Ok(None) => return,
-                // The applier has reported the panic, so the next round stops the node. `raise` rethrows the
+                // The applier has reported the panic, so the next pass stops the node. `raise` rethrows the
                 // panic in another task, so that the runtime sees it and the driver's task continues.
                 Err(panic) => return self.tasks.raise(panic),
             };

@@ -1,5 +1,5 @@
-//! Records the [`crate::Metrics`] of a node. The meter uses the start times of the driver's rounds, so it
-//! reads no clock. Requests that arrive in the same round are recorded together.
+//! Records the [`crate::Metrics`] of a node. The meter uses the start times of the driver's passes, so it
+//! reads no clock. Requests that arrive in the same pass are recorded together.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ pub(super) struct Meter {
     unapplied: VecDeque<ProposalGroup>,
 }
 
-/// Proposals that have arrived in the same round.
+/// Proposals that have arrived in the same pass.
 struct ProposalGroup {
     arrived_at: Duration,
     last: LogIndex,

@@ -1,11 +1,11 @@
 //! Phase 3 of a round: decides whether the duties run. A round with the duties is a *review*, and a round
 //! without them is a *light step*. Most writes and reads need only light steps.
 //!
-//! Invariant: a round is a light step only if the duties would do nothing. Suppose that an entry lets the log
-//! grow beyond its limit in a light step, and the group then sleeps. No later round would come, so the
+//! Invariant: a pass is a light step only if the duties would do nothing. Suppose that an entry lets the log
+//! grow beyond its limit in a light step, and the group then sleeps. No later pass would come, so the
 //! snapshot would never begin.
 //!
-//! A round is therefore a review in each of these cases:
+//! A pass is therefore a review in each of these cases:
 //!
 //! - A deadline of the core, the duties or the host has passed.
 //! - An input is not one of the routine ones: entries, reads, heartbeats and their results.

@@ -29,9 +29,9 @@ pub(crate) struct State {
     /// `Options::priority` is always 0 here, and the field `priority` holds the real priority.
     pub(crate) options: Arc<Options>,
     pub(crate) priority: u32,
-    /// The time at which the current round began.
+    /// The time at which the current pass began.
     pub(crate) now: Duration,
-    /// The result of [`crate::Storage::log_bytes`] when the current round began.
+    /// The result of [`crate::Storage::log_bytes`] when the current pass began.
     pub(super) log_bytes: u64,
     /// When the write in progress began.
     pub(super) writing_since: Option<Duration>,
@@ -66,7 +66,7 @@ pub(crate) struct State {
     /// The latest decisions of the host. A single node keeps [`Settings::SINGLE_NODE`].
     pub(crate) settings: Settings,
     pub(super) refused: Refused,
-    /// The actions that the effects phase of this round starts.
+    /// The actions that the effects phase of this pass starts.
     pub(super) actions: Vec<Action>,
 }
 

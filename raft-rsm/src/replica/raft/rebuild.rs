@@ -31,8 +31,8 @@ pub(super) async fn check_rebuild(
     connector.learn(&others);
     let answers = join_all(others.iter().map(|(id, _)| status_of(connector, *id, ANSWER_WAIT)));
     for status in answers.await.iter().flatten().filter(|it| has_entries(it.last.index)) {
-        let likeness = program.compare(own, status.id, status.program.as_deref());
-        if let Some(problem) = likeness.difference() {
+        let program_match = program.compare(own, status.id, status.program.as_deref());
+        if let Some(problem) = program_match.difference() {
             return Err(StartError::Database { problem: problem.to_owned() });
         }
     }

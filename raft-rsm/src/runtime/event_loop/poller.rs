@@ -18,7 +18,7 @@ use mio::{Events, Interest, Registry, Token};
 use super::EventLoop;
 use crate::sync::lock;
 
-/// A round serves at most this many sockets, so that it stays short. The next round serves the others.
+/// An iteration serves at most this many sockets, so that it stays short. The next iteration serves the others.
 pub(super) const EVENTS_MAX: usize = 256;
 
 /// The token of the event that [`Poller::interrupt`] uses to end a wait. All socket tokens are greater.

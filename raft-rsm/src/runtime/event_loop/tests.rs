@@ -124,7 +124,7 @@ fn tasks_run_on_the_loop_if_they_get_no_thread() {
 }
 
 #[test]
-fn one_long_round_gives_no_task_a_thread() {
+fn one_long_iteration_gives_no_task_a_thread() {
     let (started, threads) = channel();
     let hooked = Hooked::new(Arc::new(ThreadRuntime::new())).on_work(move |name, work| {
         let _ = started.send(name.to_owned());
@@ -182,7 +182,7 @@ fn standby_thread_starts_after_a_failed_attempt() {
     let (sender, receiver) = channel();
     let other = event_loop.clone();
     let blocked = spawn(&event_loop, async move {
-        // The loop runs the task a few times in one round, and tries again before the next round.
+        // The loop runs the task a few times in one iteration, and tries again before the next iteration.
         for _ in 0..PASSES_MAX {
             yield_now().await;
         }

@@ -1,12 +1,12 @@
-//! The rules by which an empty node turns the answers from one round into a decision.
+//! The rules by which an empty node turns the answers from one poll into a decision.
 
 use raft_core::{Configuration, Member, NodeId, Role};
 
-use super::round::{Answer, Round};
+use super::poll::{Answer, Poll};
 use crate::error::{Cause, Reason};
 use crate::identity::hash;
 use crate::program::{Program, has_entries};
-use crate::replica::likeness::Likeness;
+use crate::replica::program_match::ProgramMatch;
 use crate::{Cluster, ClusterId, Incarnation, Status, witness};
 
 /// The deciding node's own identity and settings.
@@ -42,11 +42,11 @@ pub(super) fn founding_id(first: &Configuration) -> ClusterId {
 }
 
 impl Own<'_> {
-    pub(super) fn decide(&self, round: &Round) -> Decision {
-        if let Some(text) = self.other_program(round) {
+    pub(super) fn decide(&self, poll: &Poll) -> Decision {
+        if let Some(text) = self.other_program(poll) {
             return Decision::Wait(text);
         }
-        for (cluster, status) in self.running(round) {
+        for (cluster, status) in self.running(poll) {
             let member = status.configuration.member(self.id);
             if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
                 // The node may begin its log only with the cluster's first configuration, but `status` could
@@ -60,25 +60,27 @@ impl Own<'_> {
                 return Decision::Join(cluster, first.unwrap_or_default());
             }
         }
-        if self.running(round).next().is_some() {
-            return match self.leader_with_place(round) {
+        if self.running(poll).next().is_some() {
+            return match self.leader_with_place(poll) {
                 Ok((cluster, _)) => Decision::Join(cluster, Configuration::default()),
                 Err(text) => Decision::Wait(text),
             };
         }
-        self.first_configuration(round).map_or_else(Decision::Wait, Decision::Found)
+        self.first_configuration(poll).map_or_else(Decision::Wait, Decision::Found)
     }
 
     /// Returns the reason to wait, if the programs of the nodes do not fit together.
-    fn other_program(&self, round: &Round) -> Option<String> {
-        if self.running(round).next().is_some() {
+    fn other_program(&self, poll: &Poll) -> Option<String> {
+        if self.running(poll).next().is_some() {
             // A member without entries may be the wrong one itself. The started node deals with that case.
-            let members = self.running(round).filter(|(_, it)| has_entries(it.last.index));
-            let likeness =
+            let members = self.running(poll).filter(|(_, it)| has_entries(it.last.index));
+            let program_match =
                 |it: &Status| self.program.compare(self.id, it.id, it.program.as_deref());
-            return Likeness::objection(Vec::from_iter(members.map(|(_, it)| likeness(it))).iter());
+            return ProgramMatch::objection(
+                Vec::from_iter(members.map(|(_, it)| program_match(it))).iter(),
+            );
         }
-        let others = round.iter().filter_map(|(id, (_, answer))| match answer {
+        let others = poll.iter().filter_map(|(id, (_, answer))| match answer {
             Answer::Empty(empty) if *id != self.id => Some((*id, empty.program.as_deref()?)),
             Answer::Empty(_) | Answer::Silent(_) | Answer::Running(..) => None,
         });
@@ -94,36 +96,36 @@ impl Own<'_> {
     /// cluster and status. The error says what the node is waiting for.
     pub(super) fn leader_with_place<'r>(
         &self,
-        round: &'r Round,
+        poll: &'r Poll,
     ) -> Result<(ClusterId, &'r Status), String> {
         let id = self.id;
-        if let Some(address) = self.address_of_rival(round) {
+        if let Some(address) = self.address_of_rival(poll) {
             return Err(format!(
                 "the end of the other process that runs as node {id} at {address}"
             ));
         }
         let has_place = |(_, status): &(ClusterId, &Status)| {
-            status.configuration.member(id).is_some_and(|own| self.is_at(&own.address, round))
+            status.configuration.member(id).is_some_and(|own| self.is_at(&own.address, poll))
         };
-        let mut clusters = self.running(round).filter(has_place).map(|(cluster, _)| cluster);
+        let mut clusters = self.running(poll).filter(has_place).map(|(cluster, _)| cluster);
         let own_cluster = clusters.next();
         if let Some((one, other)) = own_cluster.zip(clusters.find(|c| Some(*c) != own_cluster)) {
             return Err(format!(
                 "a choice between the clusters {one} and {other}, which both have node {id} at this address; stop the wrong nodes, or pin the cluster id"
             ));
         }
-        let leaders = self.running(round).filter(|(cluster, status)| {
+        let leaders = self.running(poll).filter(|(cluster, status)| {
             status.role == Role::Leader && own_cluster.is_none_or(|own| own == *cluster)
         });
         let Some((cluster, leader)) = leaders.max_by_key(|(_, status)| status.term) else {
             return Err(format!(
                 "a leader; {} ({})",
-                self.advice_without_leader(round),
-                self.describe(round, |_| true)
+                self.advice_without_leader(poll),
+                self.describe(poll, |_| true)
             ));
         };
         match leader.configuration.member(id) {
-            Some(own) if self.is_at(&own.address, round) => Ok((cluster, leader)),
+            Some(own) if self.is_at(&own.address, poll) => Ok((cluster, leader)),
             Some(own) => Err(format!(
                 "a change of its address: cluster {cluster} has node {id} at {}; add the node with its new address",
                 own.address
@@ -134,8 +136,8 @@ impl Own<'_> {
         }
     }
 
-    fn advice_without_leader(&self, round: &Round) -> &'static str {
-        let statuses = || self.running(round).map(|(_, status)| status);
+    fn advice_without_leader(&self, poll: &Poll) -> &'static str {
+        let statuses = || self.running(poll).map(|(_, status)| status);
         let has_state = |it: &Status| !it.is_witness() && has_entries(it.last.index);
         if statuses().any(Status::is_witness) && !statuses().any(has_state) {
             "a witness has no state, so start a full node that has its data, or else restore a backup"
@@ -148,16 +150,16 @@ impl Own<'_> {
 
     /// Returns the first configuration if this node may found a cluster. The error says what the
     /// node waits for.
-    fn first_configuration(&self, round: &Round) -> Result<Configuration, String> {
+    fn first_configuration(&self, poll: &Poll) -> Result<Configuration, String> {
         let id = self.id;
-        let all = || self.describe(round, |_| true);
+        let all = || self.describe(poll, |_| true);
         if let Some(pinned) = self.pinned {
             return Err(format!("a node of cluster {pinned} ({})", all()));
         }
         let Some(listed) = self.list.address(id) else {
             return Err(format!("a node with data, since node {id} is not listed ({})", all()));
         };
-        if self.address_of_rival(round).is_some() || !self.is_at(listed, round) {
+        if self.address_of_rival(poll).is_some() || !self.is_at(listed, poll) {
             return Err(format!("its own answer at {listed}, where the list has node {id}"));
         }
         // A node that does not answer never counts as empty: it may have the only copy of the data.
@@ -165,13 +167,13 @@ impl Own<'_> {
             Answer::Empty(empty) => empty.list == self.list.default_id() && empty.pinned.is_none(),
             Answer::Silent(_) | Answer::Running(..) => false,
         };
-        let first = self.listed(|member| match &round.get(&member)?.1 {
+        let first = self.listed(|member| match &poll.get(&member)?.1 {
             _ if member == id => Some(self.incarnation),
             answer @ Answer::Empty(empty) if is_ready(answer) => Some(empty.incarnation),
             Answer::Empty(_) | Answer::Silent(_) | Answer::Running(..) => None,
         });
         let first = first.ok_or_else(|| {
-            let missing = self.describe(round, |answer| !is_ready(answer));
+            let missing = self.describe(poll, |answer| !is_ready(answer));
             format!("a node with data, or for all listed nodes to found a cluster ({missing})")
         })?;
         let witnesses = first.voters().iter().filter(|it| witness::is_witness(it)).map(|it| it.id);
@@ -193,10 +195,10 @@ impl Own<'_> {
     }
 
     /// Returns the other nodes that have data. If a cluster is pinned, nodes of other clusters are left out.
-    fn running<'r>(&self, round: &'r Round) -> impl Iterator<Item = (ClusterId, &'r Status)> {
+    fn running<'r>(&self, poll: &'r Poll) -> impl Iterator<Item = (ClusterId, &'r Status)> {
         let own = self.incarnation;
         let pinned = self.pinned;
-        round.values().filter_map(move |(_, answer)| match answer {
+        poll.values().filter_map(move |(_, answer)| match answer {
             Answer::Running(cluster, status) if status.incarnation != own => {
                 pinned.is_none_or(|pinned| pinned == *cluster).then_some((*cluster, &**status))
             }
@@ -205,8 +207,8 @@ impl Own<'_> {
     }
 
     /// Returns the listed address of this node, and the incarnation that has answered there.
-    fn at_listed_address<'r>(&self, round: &'r Round) -> Option<(&'r str, Incarnation)> {
-        match round.get(&self.id)? {
+    fn at_listed_address<'r>(&self, poll: &'r Poll) -> Option<(&'r str, Incarnation)> {
+        match poll.get(&self.id)? {
             (address, Answer::Empty(empty)) => Some((address, empty.incarnation)),
             (address, Answer::Running(_, status)) => Some((address, status.incarnation)),
             (_, Answer::Silent(_)) => None,
@@ -214,23 +216,23 @@ impl Own<'_> {
     }
 
     /// Returns this node's listed address if a different process with the same node id answers there.
-    fn address_of_rival<'r>(&self, round: &'r Round) -> Option<&'r str> {
-        let (address, incarnation) = self.at_listed_address(round)?;
+    fn address_of_rival<'r>(&self, poll: &'r Poll) -> Option<&'r str> {
+        let (address, incarnation) = self.at_listed_address(poll)?;
         (incarnation != self.incarnation).then_some(address)
     }
 
     /// Whether other nodes reach this node at `address`. This is so if the node has reached itself there.
     /// Behind a router, a node may be unable to reach itself, so its configured address is accepted too. An
     /// empty address always matches, because it means that the transport finds nodes by their id.
-    fn is_at(&self, address: &str, round: &Round) -> bool {
+    fn is_at(&self, address: &str, poll: &Poll) -> bool {
         address.is_empty()
             || self.address == Some(address)
-            || self.at_listed_address(round) == Some((address, self.incarnation))
+            || self.at_listed_address(poll) == Some((address, self.incarnation))
     }
 
     /// Describes the other nodes' answers for the operator, leaving out those that `is_wanted` rejects.
-    fn describe(&self, round: &Round, is_wanted: impl Fn(&Answer) -> bool) -> String {
-        let others = round.iter().filter(|(id, (_, answer))| **id != self.id && is_wanted(answer));
+    fn describe(&self, poll: &Poll, is_wanted: impl Fn(&Answer) -> bool) -> String {
+        let others = poll.iter().filter(|(id, (_, answer))| **id != self.id && is_wanted(answer));
         let texts = others.map(|(id, (address, answer))| match answer {
             Answer::Silent(Reason { cause: Cause::TlsRefusal, text }) => {
                 format!("node {id}: {text}")

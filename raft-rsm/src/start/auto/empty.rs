@@ -20,7 +20,7 @@ pub(super) const FORM: u32 = 2;
 /// The body of a [`Kind::IsEmpty`] request.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Question {
-    /// Whether the asking node will found a cluster if this round shows that all nodes are still empty.
+    /// Whether the asking node will found a cluster if this poll shows that all nodes are still empty.
     pub(super) founds: bool,
 }
 
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn answer_to_the_founder_discards_the_own_round() {
+    fn answer_to_the_founder_discards_the_own_poll() {
         let node = EmptyNode::new(EMPTY);
         let before = node.foundings();
         assert_eq!(ask(&node, true), Some(EMPTY));

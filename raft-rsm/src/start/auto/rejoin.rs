@@ -12,7 +12,7 @@ use tracing::Instrument;
 
 use super::claims::Claims;
 use super::decision::Own;
-use super::round::{Asker, request};
+use super::poll::{Asker, request};
 use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
 use crate::grace::Grace;
@@ -93,8 +93,8 @@ impl Automatic {
     /// Asks the leader to replace the node's former incarnation, if that is necessary and allowed.
     /// Returns what the node waits for.
     async fn ask_for_place(&self, own: &Own<'_>, status: &Status, asker: &mut Asker) -> String {
-        let round = asker.round(false).await;
-        let leader = match own.leader_with_place(&round) {
+        let poll = asker.poll(false).await;
+        let leader = match own.leader_with_place(&poll) {
             Ok((_, leader)) => leader,
             Err(text) => return text,
         };

@@ -1,4 +1,4 @@
-//! Tests of the rules that span several rounds. Node 1 and node 2 are listed.
+//! Tests of the rules that span several polls. Node 1 and node 2 are listed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,18 +16,18 @@ use crate::{Status, Transport, block_on};
 
 const LIST: &str = "1=h:1,2=h:2";
 
-/// The state of the other node in one round.
+/// The state of the other node in one poll.
 enum Other {
     Empty(u64),
     /// The node runs with this first configuration.
     Running(Configuration),
 }
 
-/// A network in which only the other node answers. `script` gets the number of the round.
+/// A network in which only the other node answers. `script` gets the number of the poll.
 #[derive(Clone)]
 struct Scripted {
     other: NodeId,
-    rounds: Arc<AtomicU64>,
+    polls: Arc<AtomicU64>,
     script: Arc<dyn Fn(u64) -> Other + Send + Sync>,
 }
 
@@ -37,7 +37,7 @@ impl Connector for Scripted {
         if to != self.other {
             return Err(CallError::NotSent { to, reason: "no route".to_owned() });
         }
-        Ok(match (self.script)(self.rounds.load(Ordering::Relaxed)) {
+        Ok(match (self.script)(self.polls.load(Ordering::Relaxed)) {
             Other::Empty(incarnation) => {
                 let incarnation = Incarnation(incarnation);
                 let list = list().default_id();
@@ -65,7 +65,7 @@ impl Connector for Scripted {
     async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
         if list().address(self.other) == Some(address)
             && let Other::Running(first) =
-                (self.script)(self.rounds.fetch_add(1, Ordering::Relaxed) + 1)
+                (self.script)(self.polls.fetch_add(1, Ordering::Relaxed) + 1)
         {
             let cluster = decision::founding_id(&first);
             return Ok(Identity { cluster, node: self.other, incarnation: Incarnation(0) });
@@ -114,29 +114,29 @@ fn chooses(
     };
     let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
     let node = Arc::clone(&empty);
-    let script = Arc::new(move |round| script(round, &node));
+    let script = Arc::new(move |poll| script(poll, &node));
     let automatic = Automatic {
         cluster: list(),
         address: None,
         program: Default::default(),
         patience: Duration::MAX,
-        ports: Arc::new(Scripted { other, rounds: Arc::default(), script }),
+        ports: Arc::new(Scripted { other, polls: Arc::default(), script }),
         runtime: Arc::new(ThreadRuntime::new()),
     };
     block_on(automatic.find_cluster(&own, &empty, &drop)).1
 }
 
 #[test]
-fn founder_needs_two_equal_rounds() {
-    let wiped_twice = |round, _: &EmptyNode| Other::Empty(20 + u64::min(round, 3));
+fn founder_needs_two_equal_polls() {
+    let wiped_twice = |poll, _: &EmptyNode| Other::Empty(20 + u64::min(poll, 3));
     assert_eq!(chooses(1, wiped_twice), first(10, 23));
 }
 
 #[test]
 fn late_answer_does_not_revive_an_earlier_cluster() {
     // While the status of its first life is on the way, node 1 loses its disk and founds again.
-    let script = |round, node_2: &EmptyNode| {
-        if round > 1 {
+    let script = |poll, node_2: &EmptyNode| {
+        if poll > 1 {
             return Other::Running(first(11, 20));
         }
         let question = protocol::encode_request(Kind::IsEmpty, Some(&Question { founds: true }));

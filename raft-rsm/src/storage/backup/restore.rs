@@ -42,9 +42,7 @@ impl Restore {
         Restore::begin_within(&StdFileSystem, dir)
     }
 
-    /// Like [`Restore::begin`], but on the given file system. For tests.
-    #[doc(hidden)]
-    pub fn begin_within(fs: &dyn FileSystem, dir: &Path) -> Result<Restore, StorageError> {
+    fn begin_within(fs: &dyn FileSystem, dir: &Path) -> Result<Restore, StorageError> {
         let found = fs.list(dir).ok();
         if found.as_deref().is_some_and(holds_data) {
             let problem = "it holds the data of a node or a backup already; choose a new \
@@ -106,9 +104,18 @@ impl Restore {
         Recovery::of_part(self.dir, until, part.used_index, runtime)
     }
 
-    /// Like [`Restore::copy`], but between the given file systems. For tests.
+    /// Like [`Restore::begin`] and [`Restore::copy`], but between the given file systems.
     #[doc(hidden)]
-    pub fn copy_between(
+    pub fn between(
+        source: Arc<dyn FileSystem>,
+        backup: &Path,
+        target: Arc<dyn FileSystem>,
+        dir: &Path,
+    ) -> Result<(), StorageError> {
+        Restore::begin_within(&*target, dir)?.copy_between(source, backup, target)
+    }
+
+    fn copy_between(
         self,
         source: Arc<dyn FileSystem>,
         backup: &Path,

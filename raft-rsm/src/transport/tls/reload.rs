@@ -10,7 +10,7 @@ use std::path::Path;
 use super::credentials::Credentials;
 use super::errors::TlsError;
 use super::files::{AUTHORITIES, CERTIFICATE, Files, REVOCATIONS, file_of};
-use super::trial::Owner;
+use super::self_test::Owner;
 
 /// The folder's three parts, as bit flags. Their combinations are tried in descending numeric order. So if
 /// two changed parts each work alone but not together, the one with the higher bit takes effect.

@@ -89,7 +89,7 @@ impl Issuers {
     }
 
     /// Checks that these lists can replace the `earlier` ones. This catches mistakes that affect only other
-    /// nodes' or clients' certificates. The test handshake in `trial.rs` misses those mistakes, because it
+    /// nodes' or clients' certificates. The test handshake in `self_test.rs` misses those mistakes, because it
     /// uses only this side's own certificate.
     pub(super) fn check_successor_of(&self, earlier: &Issuers) -> Result<(), String> {
         if let Some(name) = self.ambiguous.difference(&earlier.ambiguous).next() {

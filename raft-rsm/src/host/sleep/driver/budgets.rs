@@ -12,7 +12,7 @@ use raft_core::sleep::Sleeper;
 use raft_core::{Envelope, Message, NodeId};
 
 use super::OnHost;
-use crate::replica::driver::Round;
+use crate::replica::driver::Pass;
 use crate::replica::driver::state::State;
 use crate::replica::intake::Batch;
 use crate::replica::request::{Refusal, Request};
@@ -33,25 +33,25 @@ impl OnHost {
 
     /// Refuses new entries while the host's memory budget for entries is exceeded. Once there is room again,
     /// a follower that has dropped entries asks its leader to resend them.
-    pub(super) fn refuse_entries_over_budget(&mut self, round: &mut Round<'_>, batch: &mut Batch) {
+    pub(super) fn refuse_entries_over_budget(&mut self, pass: &mut Pass<'_>, batch: &mut Batch) {
         let budget = &self.link.host.tail;
         if budget.is_exceeded() {
-            let sender = refuse_entries(batch, round.leads());
+            let sender = refuse_entries(batch, pass.leads());
             self.resend_from = sender.or(self.resend_from);
             if self.resend_from.is_some() {
                 budget.await_room(&self.link);
             }
         } else if let Some(leader) = self.resend_from.take() {
-            round.ask_to_resend(leader);
+            pass.ask_to_resend(leader);
         }
     }
 
     /// Reports the size of this replica's tail to the host, and evicts entries if the budget runs low.
-    pub(super) fn limit_tail(&mut self, round: &mut Round<'_>) {
-        self.count_tail(round.node.tail_bytes());
+    pub(super) fn limit_tail(&mut self, pass: &mut Pass<'_>) {
+        self.count_tail(pass.node.tail_bytes());
         let budget = &self.link.host.tail;
-        if budget.is_nearly_full() || (budget.is_half_full() && has_queued_all(round)) {
-            self.evict(round);
+        if budget.is_nearly_full() || (budget.is_half_full() && has_queued_all(pass)) {
+            self.evict(pass);
         }
     }
 
@@ -64,9 +64,9 @@ impl OnHost {
         self.link.host.tail.set_share(&mut self.tail_bytes, entry_bytes + self.waiting_bytes);
     }
 
-    pub(super) fn evict(&mut self, round: &mut Round<'_>) {
-        Sleeper::evict(round.core());
-        self.count_tail(round.node.tail_bytes());
+    pub(super) fn evict(&mut self, pass: &mut Pass<'_>) {
+        Sleeper::evict(pass.core());
+        self.count_tail(pass.node.tail_bytes());
     }
 }
 

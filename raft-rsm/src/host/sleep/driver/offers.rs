@@ -11,7 +11,7 @@ use futures::channel::oneshot;
 use raft_core::sleep::Sleeper;
 
 use super::OnHost;
-use crate::replica::driver::Round;
+use crate::replica::driver::Pass;
 use crate::sync::Permit;
 
 /// Whether a follower may send its leader *offers* to take over the leadership (`duties/priorities.rs`). Each
@@ -31,16 +31,16 @@ pub(super) enum Offering {
 impl OnHost {
     /// Requests a permit to send offers if this follower should take over the leadership. Otherwise releases
     /// any permit that the follower holds.
-    pub(super) fn plan_offers(&mut self, round: &Round<'_>) {
-        let node = &round.node;
-        let at = round.may_offer_at();
-        let wants_to_lead = self.leader_priority < round.priority
+    pub(super) fn plan_offers(&mut self, pass: &Pass<'_>) {
+        let node = &pass.node;
+        let at = pass.may_offer_at();
+        let wants_to_lead = self.leader_priority < pass.priority
             && node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
             && node.configuration().is_voter_as(node.id(), node.incarnation())
-            && !round.is_impaired();
+            && !pass.is_impaired();
         match &self.offering {
             _ if !wants_to_lead => self.offering = Offering::No,
-            _ if round.now < at => self.offering = Offering::At(at),
+            _ if pass.now < at => self.offering = Offering::At(at),
             Offering::No | Offering::At(_) => {
                 self.offering = Offering::Waits(self.link.host.offering.acquire());
             }
@@ -54,17 +54,17 @@ impl OnHost {
     /// A replica does not know the other voters' priorities, so it assumes the defaults
     /// (`GroupId::priority_on`). If its own priority is not the default, that assumption is probably wrong,
     /// and this method does nothing.
-    pub(super) fn plan_first_election(&self, round: &mut Round<'_>) {
+    pub(super) fn plan_first_election(&self, pass: &mut Pass<'_>) {
         let group = self.link.group;
-        let own = round.priority;
-        let voters = round.node.configuration().voters();
-        if voters.len() > 1 && own == group.priority_on(round.node.id()) {
+        let own = pass.priority;
+        let voters = pass.node.configuration().voters();
+        if voters.len() > 1 && own == group.priority_on(pass.node.id()) {
             let preferred = voters.iter().filter(|it| group.priority_on(it.id) > own).count();
             let rank = u32::try_from(preferred).unwrap_or(u32::MAX);
             // The voter with the highest priority campaigns after half an election timeout. Each further
             // voter waits four election timeouts longer than the previous one.
-            let at = round.after((round.election_timeout() / 2).saturating_mul(1 + 8 * rank));
-            Sleeper::begin_first_election(round.core(), at);
+            let at = pass.after((pass.election_timeout() / 2).saturating_mul(1 + 8 * rank));
+            Sleeper::begin_first_election(pass.core(), at);
         }
     }
 }

@@ -30,9 +30,9 @@ pub(super) enum Returns {
     /// [`Returns::decide`] allows it.
     Ignored,
     /// The replica has stopped ignoring the returned hosts, for example because its own host has woken it
-    /// with a permit. There might be no further wake-up, so the next round must use the current host
+    /// with a permit. There might be no further wake-up, so the next pass must use the current host
     /// sessions. Unlike `Seen`, this state is not changed to `Ignored` by `contacts_changed`. Otherwise the
-    /// round could ignore the very change that the replica was woken for.
+    /// pass could ignore the very change that the replica was woken for.
     Accepted,
 }
 
@@ -47,7 +47,7 @@ impl Returns {
         *self = Returns::Accepted;
     }
 
-    /// Decides whether this round keeps ignoring the returned hosts. `has_news` is true if a signal has
+    /// Decides whether this pass keeps ignoring the returned hosts. `has_news` is true if a signal has
     /// arrived or some host has a full disk. In either case, the leader may no longer have a quorum without
     /// the returned hosts.
     pub(super) fn decide(
@@ -85,7 +85,7 @@ impl Returns {
 }
 
 /// Returns whether some peer's host is in contact now, but was out of contact in the replica's previous
-/// round.
+/// pass.
 pub(super) fn has_returned_peer(sleeper: &Sleeper, session_of: impl Fn(NodeId) -> Session) -> bool {
     sleeper.peers().any(|peer| !sleeper.reaches(peer) && session_of(peer).is_open)
 }

@@ -35,7 +35,7 @@ const FREE_TIMERS: u8 = 2;
 /// Waits until the host lets a starting replica take part in Raft, or until a packet or a request arrives for
 /// the replica. Without this wait, all replicas of a restarted host would contact their peers and campaign at
 /// once, and overload the host. If a permit is granted, the replica uses it to begin a turn in its first
-/// round.
+/// pass.
 pub(super) async fn await_turn(link: &HostLink, intake: &Intake) {
     let mut turn = link.host.joining.acquire();
     poll_fn(|cx| match turn.poll_unpin(cx) {

@@ -53,7 +53,7 @@ impl Stand {
         self.pass(Duration::ZERO)
     }
 
-    /// Runs a round after `time`, and returns the number of unapplied entries.
+    /// Runs a pass after `time`, and returns the number of unapplied entries.
     fn pass(&mut self, time: Duration) -> usize {
         self.state.now += time;
         self.with(|backpressure, driver| {
@@ -63,7 +63,7 @@ impl Stand {
         })
     }
 
-    /// Commits all entries, and applies `count` of them in the time `each`. Then runs a round.
+    /// Commits all entries, and applies `count` of them in the time `each`. Then runs a pass.
     fn apply(&mut self, count: usize, each: Duration) -> usize {
         exchange(&mut self.state, &mut self.followers);
         self.pass(Duration::ZERO);
@@ -354,7 +354,7 @@ fn batch_waits_during_a_write_until_it_is_late_or_large() {
 }
 
 #[test]
-fn command_of_a_round_does_not_overtake_a_large_one() {
+fn command_of_a_pass_does_not_overtake_a_large_one() {
     let mut stand = Stand::new();
     stand.state.options_mut().large_command_bytes = Some(100);
     let request = SessionRequest { session: SessionId(1), sequence: 0, answered_below: 0 };

@@ -27,9 +27,9 @@ pub(super) struct ApplyStall {
     timeout: Duration,
     /// `None` while no entry waits for the state machine.
     current: Option<Current>,
-    /// Whether this node has led in the latest round.
+    /// Whether this node has led in the latest pass.
     leads: bool,
-    /// Whether the machine was in a migration, or in the trial of one, in the latest round.
+    /// Whether the machine was in a migration, or in the trial of one, in the latest pass.
     is_migrating: bool,
 }
 

@@ -137,7 +137,7 @@ impl CatchUps {
             };
         } else if !self.shown.is_empty() {
             // While the status lists a node as catching up, a timer ensures another sample. The node may have
-            // caught up since the last sample, and the group may fall asleep after this round. Without the
+            // caught up since the last sample, and the group may fall asleep after this pass. Without the
             // timer, the status would then list the node for ever.
             return self.sample_at;
         }

@@ -131,7 +131,7 @@ impl DiskSpace {
     pub(super) fn measured(&mut self, free_bytes: Option<u64>, state: &mut State) {
         self.measured_bytes = free_bytes.or(self.measured_bytes);
         self.written_bytes -= self.measuring.take().unwrap_or(0);
-        // Updates `is_full` at once, so that this round's proposals are checked against the new measurement.
+        // Updates `is_full` at once, so that this pass's proposals are checked against the new measurement.
         self.run(state);
         if let Some(leader) = state.node.leader().filter(|_| !state.leads()) {
             self.report_room(leader, state);
@@ -175,7 +175,7 @@ impl DiskSpace {
         }
         self.full_peers.retain(|_, until| *until > now);
         self.follow_shared_room();
-        // A sleeping leader runs no other round in which it could forget a report.
+        // A sleeping leader runs no other pass in which it could forget a report.
         let expires_at = self.full_peers.values().copied().min().unwrap_or(NEVER);
         // Even if the storage does not know its free space, a database can be full. The node then has nothing
         // to measure, but must repeat its report.

@@ -134,7 +134,7 @@ impl DivergenceCheck {
 
     pub(super) fn publish(&self, status: &mut Status) {
         status.outvoted.clear();
-        // Each round gets here, so the usual case skips the searches below.
+        // Each pass gets here, so the usual case skips the searches below.
         if self.outvoted.is_none() && self.comparison.all_agree() {
             status.diverged = None;
             return;

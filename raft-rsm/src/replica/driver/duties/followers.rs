@@ -33,7 +33,7 @@ struct Watched {
     /// Whether the follower has answered since its connection last closed.
     is_connected: bool,
     /// Whether the leader would notice a failure of the follower without a timer. If not, it sets one for the
-    /// moment at which the follower will count as silent, because a sleeping leader would run no round then.
+    /// moment at which the follower will count as silent, because a sleeping leader would run no pass then.
     is_in_contact: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The events and results of the duties that only a host uses, through `driver/hosting/round.rs`.
+//! The events and results of the duties that only a host uses, through `driver/hosting/pass.rs`.
 
 use std::time::Duration;
 

@@ -247,7 +247,7 @@ impl IdentityCheck {
         self.check.next_deadline()
     }
 
-    /// Advances the [`StartCheck`], and passes its vote limit to the core. In each round, the driver also calls
+    /// Advances the [`StartCheck`], and passes its vote limit to the core. In each pass, the driver also calls
     /// this after it has taken the statuses of other nodes, and before it takes the packets. So the vote limit
     /// reflects the latest statuses when the core gets a vote request.
     pub(super) fn limit_votes(&mut self, state: &mut State) {

@@ -2,11 +2,11 @@
 //!
 //! 1. A healthy follower with a priority sends its leader *offers* (`priorities/offers.rs`).
 //! 2. The leader waits until the offers have arrived without a gap for a while, and the follower has kept up
-//!    with the log. The wait doubles for each time that this follower has recently led or begun a trial
+//!    with the log. The wait doubles for each time that this follower has recently led or begun a probation
 //!    (`priorities/attempts.rs`).
-//! 3. In a *trial*, the leader appends an entry, which the follower must store quickly. Without this entry, the
+//! 3. In a *probation*, the leader appends an entry, which the follower must store quickly. Without this entry, the
 //!    leader of an idle cluster would not notice that the follower has a slow disk or link. Commands continue
-//!    during a trial.
+//!    during a probation.
 //! 4. The leader transfers its leadership (`succession.rs`).
 //!
 //! All times are multiples of the election timeout.
@@ -29,7 +29,7 @@ pub(super) struct Priorities {
     attempts: Attempts,
     /// The voters whose offers this leader gets.
     successors: Vec<Successor>,
-    trial: Option<Box<Trial>>,
+    probation: Option<Box<Probation>>,
 }
 
 struct Successor {
@@ -43,7 +43,7 @@ struct Successor {
 
 /// The node `to` gets the leadership if it stores the entry `index` before the time `until`.
 #[derive(Copy, Clone)]
-struct Trial {
+struct Probation {
     to: NodeId,
     index: LogIndex,
     until: Duration,
@@ -85,7 +85,7 @@ impl Priorities {
             offers: Offers::new(state),
             attempts: Attempts::default(),
             successors: Vec::new(),
-            trial: None,
+            probation: None,
         }
     }
 
@@ -95,10 +95,10 @@ impl Priorities {
         self.offers.silent_until
     }
 
-    /// Must be called in each driver round, because the call also measures how far the state machine lags. If
-    /// rounds were skipped, a lag that begins and ends between two calls would go unnoticed.
+    /// Must be called in each driver pass, because the call also measures how far the state machine lags. If
+    /// passes were skipped, a lag that begins and ends between two calls would go unnoticed.
     pub(super) fn has_work(&mut self, state: &State) -> bool {
-        self.trial.is_some() || (state.priority > 0 && self.offers.machine_lags(state))
+        self.probation.is_some() || (state.priority > 0 && self.offers.machine_lags(state))
     }
 
     pub(super) fn run(&mut self, state: &mut State, is_impaired: bool) -> Duration {
@@ -108,10 +108,10 @@ impl Priorities {
         }
         self.offers
             .run(state, is_impaired)
-            .min(self.trial.as_ref().map_or(NEVER, |trial| trial.until))
+            .min(self.probation.as_ref().map_or(NEVER, |probation| probation.until))
     }
 
-    /// Takes an offer. Begins a trial if the sender has waited long enough, and no better successor is nearly
+    /// Takes an offer. Begins a probation if the sender has waited long enough, and no better successor is nearly
     /// ready.
     pub(super) fn take_offer(
         &mut self,
@@ -141,7 +141,7 @@ impl Priorities {
             && let Ok(entry) = state.propose(Draft::tick())
         {
             let until = state.after(lag_max(state));
-            self.trial = Some(Box::new(Trial { to: id, index: entry.index, until }));
+            self.probation = Some(Box::new(Probation { to: id, index: entry.index, until }));
             self.attempts.begin(id, state);
             successor.steady_since = now;
         }
@@ -162,18 +162,18 @@ impl Priorities {
         };
         successor.priority > state.priority
             && state.now >= ready_at
-            && self.trial.is_none()
+            && self.probation.is_none()
             && !self.successors.iter().any(is_better)
     }
 
-    /// Returns the voter that has just passed its trial. Drops the trial unless `may_hand_over` agrees.
-    pub(super) fn continue_trial(
+    /// Returns the voter that has just passed its probation. Drops the probation unless `may_hand_over` agrees.
+    pub(super) fn continue_probation(
         &mut self,
         state: &State,
         may_hand_over: impl FnOnce() -> bool,
     ) -> Option<NodeId> {
-        let trial = self.trial.take()?;
-        let Trial { to, index, until } = *trial;
+        let probation = self.probation.take()?;
+        let Probation { to, index, until } = *probation;
         if !may_hand_over() || !self.successors.iter().any(|it| it.id == to) {
             return None;
         }
@@ -182,7 +182,7 @@ impl Priorities {
             return None;
         }
         if stored_by_voter(to, state) < Some(index) {
-            self.trial = Some(trial);
+            self.probation = Some(probation);
             return None;
         }
         Some(to)

@@ -331,7 +331,7 @@ fn fitness(impairment: Option<Impairment>) -> u8 {
 }
 
 /// Returns whether a priority may move the leadership now. It must not during a change of the members: the transfer
-/// would abort the change, and the change may be about to remove the target. It would also waste a trial of
+/// would abort the change, and the change may be about to remove the target. It would also waste a probation of
 /// migrations.
 pub(super) fn may_follow_priority(
     state: &State,

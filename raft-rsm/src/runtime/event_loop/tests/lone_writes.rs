@@ -11,7 +11,7 @@ fn assume_fast_disk(event_loop: &EventLoop) {
     (0..100).for_each(|_| time.add(Duration::ZERO));
 }
 
-/// Returns a loop without threads, whose rounds the test runs. Also returns the number of writes that the loop
+/// Returns a loop without threads, whose iterations the test runs. Also returns the number of writes that the loop
 /// has passed to another thread. These writes run at once.
 fn manual_loop() -> (EventLoop, Arc<AtomicUsize>) {
     let passed = Arc::new(AtomicUsize::new(0));
@@ -30,8 +30,8 @@ fn spawn_write(event_loop: &EventLoop, write: impl FnOnce() + Send + 'static) {
     spawn(event_loop, async move { own.spawn_job(Job::LoneWrite, Box::new(write)) });
 }
 
-fn run_round(event_loop: &EventLoop, threads: Threads) -> Phase {
-    end_round(event_loop.0.run_round(0, threads).unwrap())
+fn run_iteration(event_loop: &EventLoop, threads: Threads) -> Phase {
+    end_iteration(event_loop.0.run_iteration(0, threads).unwrap())
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn write_follows_the_ready_tasks_and_precedes_its_caller() {
         Job::LoneWrite.run(&own, move || written.send("written")).await.unwrap().unwrap();
         acknowledged.send("acknowledged")
     });
-    assert!(run_round(&event_loop, Threads::Loop) == Phase::Waiting);
+    assert!(run_iteration(&event_loop, Threads::Loop) == Phase::Waiting);
     assert_eq!(Vec::from_iter(steps.try_iter()), ["sent", "written", "acknowledged"]);
     assert_eq!(passed.load(Ordering::Relaxed), 0);
 }
@@ -66,7 +66,7 @@ fn write_goes_to_another_thread_unless_the_loop_may_block() {
             });
         }
         spawn_write(&event_loop, || {});
-        while run_round(&event_loop, threads) != Phase::Waiting {}
+        while run_iteration(&event_loop, threads) != Phase::Waiting {}
         passed.load(Ordering::Relaxed) == 1
     };
     assert!(!is_passed_on(true, false, Threads::Loop));
@@ -101,7 +101,7 @@ fn hanging_write_stops_neither_sockets_nor_timers() {
     drop(release);
 }
 
-/// A task that was handed to a separate thread may start a write at any point of a round.
+/// A task that was handed to a separate thread may start a write at any point of an iteration.
 #[test]
 fn loop_never_waits_while_it_holds_a_write() {
     explore(500, || {
@@ -113,7 +113,7 @@ fn loop_never_waits_while_it_holds_a_write() {
         let writer = shuttle::thread::spawn(move || {
             own.spawn_job(Job::LoneWrite, Box::new(move || written.send(()).unwrap()));
         });
-        while run_round(&event_loop, Threads::Loop) != Phase::Waiting {}
+        while run_iteration(&event_loop, Threads::Loop) != Phase::Waiting {}
         writer.join().unwrap();
         assert_eq!(is_written.try_recv(), Ok(()));
     });

@@ -227,7 +227,7 @@ fn waiting_query_is_answered_when_ready_or_after_its_wait() {
     assert_eq!((answer(&mut second_answer), queries.load()), (Some(Ok(4)), load(0, 0)));
 }
 
-/// The driver must not queue the same work in each round while the machine hangs.
+/// The driver must not queue the same work in each pass while the machine hangs.
 #[test]
 fn applier_is_told_once_about_late_queries() {
     let mut queries = Queries::default();

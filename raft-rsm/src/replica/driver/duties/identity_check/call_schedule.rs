@@ -32,7 +32,7 @@ impl CallSchedule {
         self.next_deadline
     }
 
-    /// Marks `node` to be asked in this round, unless it is being called or is in its pause.
+    /// Marks `node` to be asked in this pass, unless it is being called or is in its pause.
     pub(super) fn want(&mut self, node: NodeId) {
         self.wanted.insert(node);
     }

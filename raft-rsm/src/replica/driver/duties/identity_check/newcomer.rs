@@ -13,7 +13,7 @@ use raft_core::{Configuration, Envelope, Message, NodeId};
 
 use super::call_schedule::CallSchedule;
 use crate::program::{Program, has_entries};
-use crate::replica::likeness::Likeness;
+use crate::replica::program_match::ProgramMatch;
 use crate::status::Status;
 use crate::transport::Packet;
 
@@ -35,8 +35,8 @@ enum Peer {
     /// The peer has sent a packet, but no status. Holds the number of calls that have failed since.
     Heard(u8),
     /// The peer has no entries either.
-    New(Likeness),
-    Established(Likeness),
+    New(ProgramMatch),
+    Established(ProgramMatch),
 }
 
 impl Newcomer {
@@ -45,9 +45,9 @@ impl Newcomer {
     }
 
     pub(super) fn answered(&mut self, status: &Status) {
-        let likeness = self.program.compare(self.id, status.id, status.program.as_deref());
+        let program_match = self.program.compare(self.id, status.id, status.program.as_deref());
         let peer = if has_entries(status.last.index) { Peer::Established } else { Peer::New };
-        self.record(status.id, peer(likeness));
+        self.record(status.id, peer(program_match));
     }
 
     pub(super) fn failed(&mut self, id: NodeId) {
@@ -65,28 +65,28 @@ impl Newcomer {
         }
     }
 
-    fn established(&self) -> impl Iterator<Item = &Likeness> + Clone {
+    fn established(&self) -> impl Iterator<Item = &ProgramMatch> + Clone {
         self.peers.values().filter_map(|peer| match peer {
-            Peer::Established(likeness) => Some(likeness),
+            Peer::Established(program_match) => Some(program_match),
             Peer::Silent | Peer::Heard(_) | Peer::New(_) => None,
         })
     }
 
     /// Whether the cluster has entries that this program can apply.
     fn is_confirmed(&self) -> bool {
-        self.established().any(|it| *it == Likeness::Same)
+        self.established().any(|it| *it == ProgramMatch::Same)
     }
 
     /// Returns the reason to wait, if another newcomer has another program.
     fn rival(&self) -> Option<String> {
         self.peers.values().find_map(|peer| match peer {
-            Peer::New(likeness) => likeness.wait(),
+            Peer::New(program_match) => program_match.wait(),
             Peer::Silent | Peer::Heard(_) | Peer::Established(_) => None,
         })
     }
 
     pub(super) fn wait(&self) -> Option<String> {
-        Likeness::objection(self.established())
+        ProgramMatch::objection(self.established())
             .or_else(|| self.rival().filter(|_| !self.is_confirmed()))
     }
 
@@ -98,15 +98,15 @@ impl Newcomer {
     pub(super) fn admits(&mut self, packet: &Packet, calls: &mut CallSchedule) -> bool {
         let from = packet.from();
         let has_rival = self.rival().is_some();
-        if Likeness::objection(self.established()).is_some() {
+        if ProgramMatch::objection(self.established()).is_some() {
             calls.want(from);
             return false;
         }
         let is_admitted = match self.peers.get(&from) {
             _ if self.is_confirmed() => true,
             // The newcomers with the same program may be a majority, and can then begin without the rival.
-            Some(Peer::New(likeness) | Peer::Established(likeness)) => {
-                !has_rival || *likeness == Likeness::Same
+            Some(Peer::New(program_match) | Peer::Established(program_match)) => {
+                !has_rival || *program_match == ProgramMatch::Same
             }
             Some(Peer::Heard(failures)) if *failures >= FAILURES_MAX => !has_rival,
             _ if is_response(packet) => !has_rival,

@@ -1,4 +1,4 @@
-//! Counts each member's recent *attempts*: how often it has become the leader, or has begun a trial for the
+//! Counts each member's recent *attempts*: how often it has become the leader, or has begun a probation for the
 //! leadership (see `priorities.rs`). A preferred node that keeps losing the leadership has to wait longer
 //! each time.
 //!
@@ -52,7 +52,7 @@ impl Attempts {
         }
     }
 
-    /// Counts the trial that this leader begins as an attempt by `to`, whether or not `to` then becomes the
+    /// Counts the probation that this leader begins as an attempt by `to`, whether or not `to` then becomes the
     /// leader.
     pub(super) fn begin(&mut self, to: NodeId, state: &State) {
         self.expected = Some(to);

@@ -83,17 +83,17 @@ impl Stand {
 fn contact_between_hosts_replaces_only_the_first_wait() {
     let mut stand = Stand::leader(1);
     stand.is_storing = false;
-    let begins_trial = |stand: &mut Stand, since| {
+    let begins_probation = |stand: &mut Stand, since| {
         stand.duties.priorities.forget(NodeId(3));
         stand.duties.offer_arrived(NodeId(3), 5, Some(since), &mut stand.state);
-        stand.duties.priorities.trial.is_some()
+        stand.duties.priorities.probation.is_some()
     };
     stand.steps(4 * WAIT, &[]);
     let lately = stand.state.now - STEP;
-    assert!(!begins_trial(&mut stand, lately));
-    assert!(begins_trial(&mut stand, Duration::ZERO));
+    assert!(!begins_probation(&mut stand, lately));
+    assert!(begins_probation(&mut stand, Duration::ZERO));
     stand.steps(WAIT, &[]);
-    assert!(!begins_trial(&mut stand, Duration::ZERO), "the first trial has failed");
+    assert!(!begins_probation(&mut stand, Duration::ZERO), "the first probation has failed");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn gap_or_closed_connection_restarts_the_wait() {
 }
 
 #[test]
-fn lagging_voter_gets_no_trial_and_blocks_no_other() {
+fn lagging_voter_gets_no_probation_and_blocks_no_other() {
     let mut stand = Stand::leader(0);
     stand.is_storing = false;
     let last = stand.state.propose(command(1)).unwrap();
@@ -132,13 +132,13 @@ fn leader_waits_briefly_for_a_better_voter() {
 }
 
 #[test]
-fn failed_trial_starts_no_transfer_and_doubles_the_wait() {
+fn failed_probation_starts_no_transfer_and_doubles_the_wait() {
     let mut stand = Stand::leader(0);
     stand.is_storing = false;
     let last = stand.state.node.last().index;
     stand.steps(WAIT + 4, &[(3, 5)]);
     assert_eq!(stand.state.node.last().index, last.next());
-    assert!(stand.duties.priorities.trial.is_none());
+    assert!(stand.duties.priorities.probation.is_none());
     assert_eq!(stand.duties.priorities.attempts.wait(NodeId(3), &stand.state), 2 * WAIT * STEP);
 }
 
@@ -170,14 +170,14 @@ fn leader_ignores_offers_of_learners_and_strangers() {
 }
 
 #[test]
-fn leader_begins_no_trial_during_a_change_of_members() {
+fn leader_begins_no_probation_during_a_change_of_members() {
     let mut stand = Stand::leader(0);
     stand.steps(WAIT, &[(3, 5)]);
     stand.change(&[1, 2, 3], &[4]);
     stand.state.node.drain(&mut raft_core::Effects::default());
     stand.state.now += STEP;
     stand.duties.offer_arrived(NodeId(3), 5, None, &mut stand.state);
-    assert!(stand.duties.priorities.trial.is_none());
+    assert!(stand.duties.priorities.probation.is_none());
 }
 
 #[test]

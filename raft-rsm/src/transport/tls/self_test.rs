@@ -1,4 +1,4 @@
-//! Tests one version of the TLS files in a *trial*: this side performs a handshake with itself, in memory. The
+//! Tests one version of the TLS files in a *self-test*: this side performs a handshake with itself, in memory. The
 //! result shows how any peer or client with the same `ca.crt` and `ca.crl` will treat the certificate.
 
 use std::net::Ipv4Addr;
@@ -49,7 +49,7 @@ impl Credentials {
     pub(super) fn tried(path: &Path, files: &Files) -> Result<Credentials, TlsError> {
         let credentials = Credentials::new(path, files)?;
         let is_node = certificate::is_of_node(&credentials.chain);
-        match credentials.trial(if is_node { Side::Accepting(None) } else { Side::Dialling }) {
+        match credentials.self_test(if is_node { Side::Accepting(None) } else { Side::Dialling }) {
             Err(Failure { denial, is_final: true }) => {
                 Err(TlsError::at(&file_of(path, CERTIFICATE), denial))
             }
@@ -60,7 +60,7 @@ impl Credentials {
     /// Fails if no peer can ever accept the certificate. An unknown authority is not an error here, because the
     /// peers may have a different `ca.crt`. A node without peers does not need this check.
     pub(super) fn check_for_peers(&self) -> Result<(), Denial> {
-        match self.trial(Side::Dialling) {
+        match self.self_test(Side::Dialling) {
             Err(Failure { denial, is_final: true }) => Err(denial),
             Ok(()) | Err(Failure { is_final: false, .. }) => Ok(()),
         }
@@ -69,7 +69,7 @@ impl Credentials {
     /// Checks the certificate as the peers of `node` would.
     pub(super) fn check_own(&self, node: NodeId) -> Result<(), Denial> {
         certificate::check_node(&self.chain, &self.clusters, node)?;
-        self.trial(Side::Dialling).map_err(|failure| failure.denial)
+        self.self_test(Side::Dialling).map_err(|failure| failure.denial)
     }
 
     /// Fails if these credentials fail a check that the `old` ones pass. `owner` is the node that uses the
@@ -92,22 +92,23 @@ impl Credentials {
         certificate::check_node(&self.chain, clusters, *node)
     }
 
-    /// Fails if these credentials do worse than `old` in the trial on `side`. A failed trial is tolerated if,
+    /// Fails if these credentials do worse than `old` in the self-test on `side`. A failed self-test is tolerated if,
     /// for example, `old` fails for the same cause.
     fn compare(&self, old: &Credentials, side: Side<'_>) -> Result<(), Denial> {
-        let Err(Failure { denial, .. }) = self.trial(side) else { return Ok(()) };
+        let Err(Failure { denial, .. }) = self.self_test(side) else { return Ok(()) };
         let is_renewed = self.chain != old.chain;
-        let is_no_worse = match (old.trial(side).err().map(|old| old.denial.cause), denial.cause) {
-            // A revocation list must take effect even if it revokes this side's own certificate, because it may
-            // revoke other certificates too.
-            (_, DenialKind::Revoked) if !is_renewed => true,
-            // Accept the replacement for an expired certificate even if its authority is not in `ca.crt`,
-            // because a client's `ca.crt` need not contain the client's own authority. Comparing the two
-            // causes would not work here: even if the old certificate's authority is missing too, rustls
-            // reports only the expiry.
-            (Some(DenialKind::Expired), DenialKind::Authority) => is_renewed,
-            (before, now) => before == Some(now),
-        };
+        let is_no_worse =
+            match (old.self_test(side).err().map(|old| old.denial.cause), denial.cause) {
+                // A revocation list must take effect even if it revokes this side's own certificate, because it may
+                // revoke other certificates too.
+                (_, DenialKind::Revoked) if !is_renewed => true,
+                // Accept the replacement for an expired certificate even if its authority is not in `ca.crt`,
+                // because a client's `ca.crt` need not contain the client's own authority. Comparing the two
+                // causes would not work here: even if the old certificate's authority is missing too, rustls
+                // reports only the expiry.
+                (Some(DenialKind::Expired), DenialKind::Authority) => is_renewed,
+                (before, now) => before == Some(now),
+            };
         if is_no_worse { Ok(()) } else { Err(denial) }
     }
 
@@ -116,7 +117,7 @@ impl Credentials {
         parsed.is_some_and(|own| verify_server_name(&own, host).is_ok())
     }
 
-    fn trial(&self, side: Side<'_>) -> Result<(), Failure> {
+    fn self_test(&self, side: Side<'_>) -> Result<(), Failure> {
         let Err(error) = self.handshake(side) else { return Ok(()) };
         let name = certificate::describe(&self.chain);
         let denial = explain(&error, &name);
@@ -177,7 +178,7 @@ fn deliver(from: &mut Connection, to: &mut Connection) -> Result<(), Error> {
     Ok(())
 }
 
-/// A verifier that accepts any server certificate. A trial of the dialling side needs it, because the trial's
+/// A verifier that accepts any server certificate. A self-test of the dialling side needs it, because the self-test's
 /// server presents this side's own certificate, and a client certificate is not valid for a server. This
 /// verifier must never be used on a real connection.
 #[derive(Debug)]

@@ -20,7 +20,7 @@ const ASK_EACH: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
-pub(super) struct LinkTests(Vec<Running>);
+pub(super) struct LinkProbes(Vec<Running>);
 
 struct Running {
     test: LinkTest,
@@ -28,7 +28,7 @@ struct Running {
     ends_at: Duration,
 }
 
-impl LinkTests {
+impl LinkProbes {
     pub(super) fn begin(&mut self, test: LinkTest, state: &State) {
         if test.peer == state.node.id() || !state.is_member(test.peer) {
             let problem =
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
     use crate::replica::driver::fixtures::{Receipt, SECOND, caller, follower, sent};
 
-    fn begin(tests: &mut LinkTests, peer: u64, state: &State) -> Receipt<bool, QueryError> {
+    fn begin(tests: &mut LinkProbes, peer: u64, state: &State) -> Receipt<bool, QueryError> {
         let (caller, receipt) = caller();
         tests.begin(LinkTest { peer: NodeId(peer), wait: SECOND, caller }, state);
         receipt
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn link_test_repeats_its_question_until_the_wait_ends() {
         let mut state = follower();
-        let mut tests = LinkTests::default();
+        let mut tests = LinkProbes::default();
         let mut receipts = [2, 3].map(|peer| begin(&mut tests, peer, &state));
         state.now = tests.run(&mut state);
         tests.answered(NodeId(3));
@@ -92,9 +92,9 @@ mod tests {
     }
 
     #[test]
-    fn link_tests_are_limited_and_only_for_other_members() {
+    fn link_probes_are_limited_and_only_for_other_members() {
         let state = follower();
-        let mut tests = LinkTests::default();
+        let mut tests = LinkProbes::default();
         assert!([1, 4].iter().all(|peer| begin(&mut tests, *peer, &state).error().is_some()));
         let _receipts = Vec::from_iter((0..LINK_TESTS_MAX).map(|_| begin(&mut tests, 2, &state)));
         assert_eq!(begin(&mut tests, 2, &state).error(), Some(QueryError::Busy));

@@ -12,14 +12,14 @@ use crate::codec::peer_message::PeerMessage;
 use crate::replica::driver::duties::Duties;
 use crate::replica::driver::state::State;
 
-/// A driver during one of its rounds. It dereferences to the [`State`], but only for reading.
+/// A driver during one of its passes. It dereferences to the [`State`], but only for reading.
 #[cfg_attr(not(feature = "hosts"), expect(dead_code, reason = "only a host reads it"))]
-pub(crate) struct Round<'d> {
+pub(crate) struct Pass<'d> {
     state: &'d mut State,
     duties: &'d mut Duties,
 }
 
-impl Deref for Round<'_> {
+impl Deref for Pass<'_> {
     type Target = State;
 
     fn deref(&self) -> &State {
@@ -27,20 +27,20 @@ impl Deref for Round<'_> {
     }
 }
 
-impl<'d> Round<'d> {
+impl<'d> Pass<'d> {
     pub(in crate::replica::driver) fn new(state: &'d mut State, duties: &'d mut Duties) -> Self {
-        Round { state, duties }
+        Pass { state, duties }
     }
 }
 
 #[cfg(feature = "hosts")]
-impl Round<'_> {
+impl Pass<'_> {
     /// Returns the core for the functions of `raft_core::sleep`, which move its timers and evict its entries.
     pub(crate) fn core(&mut self) -> &mut Node {
         &mut self.state.node
     }
 
-    /// Like [`Round::core`]. Also returns a function that counts a beat of a peer's host, at the given time, as
+    /// Like [`Pass::core`]. Also returns a function that counts a beat of a peer's host, at the given time, as
     /// an answer of that peer.
     pub(crate) fn core_and_beats(&mut self) -> (&mut Node, impl FnMut(NodeId, Duration)) {
         let State { node, clock, .. } = &mut *self.state;

@@ -1,4 +1,4 @@
-//! One round of an automatic start: the node asks each other node whether it has data.
+//! One poll of an automatic start: the node asks each other node whether it has data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(super) enum Answer {
 }
 
 /// The address and the answer of each node that was asked.
-pub(super) type Round = BTreeMap<NodeId, (String, Answer)>;
+pub(super) type Poll = BTreeMap<NodeId, (String, Answer)>;
 
 /// Asks the listed nodes, and also any other voters that appear in their configurations.
 pub(super) struct Asker {
@@ -41,7 +41,7 @@ pub(super) struct Asker {
     /// Reaches only empty nodes.
     empty: Arc<dyn Connector>,
     /// Voters and their addresses, taken from the configurations that other nodes have reported. The next
-    /// round uses these addresses in place of those in `list`.
+    /// poll uses these addresses in place of those in `list`.
     voters: Vec<(NodeId, String)>,
 }
 
@@ -58,7 +58,7 @@ impl Asker {
     }
 
     /// Asks all nodes concurrently, including this node itself. `founds` is sent as [`Question::founds`].
-    pub(super) async fn round(&mut self, founds: bool) -> Round {
+    pub(super) async fn poll(&mut self, founds: bool) -> Poll {
         self.running.learn(&self.voters);
         let voters = self.voters.iter().map(|(id, address)| (*id, address.as_str()));
         let addresses = map_of(self.list.addresses().chain(voters));
@@ -66,8 +66,8 @@ impl Asker {
         let answers = addresses.into_iter().map(|(id, address)| async move {
             (id, (address.to_owned(), asker.ask(id, address, founds && id != asker.id).await))
         });
-        let round: Round = map_of(join_all(answers).await);
-        self.voters = self.unlisted_voters(&round);
+        let poll: Poll = map_of(join_all(answers).await);
+        self.voters = self.unlisted_voters(&poll);
         round
     }
 
@@ -105,22 +105,22 @@ impl Asker {
         }
     }
 
-    /// Returns the voters that the next round must ask at an address that is not in the list. An answer may
+    /// Returns the voters that the next poll must ask at an address that is not in the list. An answer may
     /// come from a removed node, which knows the voters but not the current leader. So this method considers
     /// not only the leader, but all voters of each reported configuration that contains this node.
-    fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
+    fn unlisted_voters(&self, poll: &Poll) -> Vec<(NodeId, String)> {
         // A voter can have two addresses: the listed one, and the one in the reported configurations. If the
-        // voter has answered with its status in this round, the next round uses the same address. Otherwise
-        // the next round tries the other address. This closure returns whether the next round uses the listed
+        // voter has answered with its status in this poll, the next poll uses the same address. Otherwise
+        // the next poll tries the other address. This closure returns whether the next poll uses the listed
         // address.
         let is_listed_next = |id: NodeId| {
-            let (Some(listed), Some((address, answer))) = (self.list.address(id), round.get(&id))
+            let (Some(listed), Some((address, answer))) = (self.list.address(id), poll.get(&id))
             else {
                 return false;
             };
             (address == listed) == matches!(answer, Answer::Running(..))
         };
-        let statuses = round.values().filter_map(|(_, answer)| match answer {
+        let statuses = poll.values().filter_map(|(_, answer)| match answer {
             Answer::Running(_, status) if status.configuration.contains(self.id) => Some(status),
             Answer::Running(..) | Answer::Silent(_) | Answer::Empty(_) => None,
         });

@@ -7,7 +7,7 @@ use crate::program::{Program, RIGHT_PROGRAM};
 use crate::user_types::shape::CommandShapes;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Likeness {
+pub(crate) enum ProgramMatch {
     /// The programs have no part that both report.
     Unknown,
     Same,
@@ -22,11 +22,16 @@ impl Program {
     }
 
     /// Compares this program of the node `own` with the program that `peer` has reported.
-    pub(crate) fn compare(&self, own: NodeId, peer: NodeId, theirs: Option<&Program>) -> Likeness {
-        let Some(theirs) = theirs else { return Likeness::Unknown };
+    pub(crate) fn compare(
+        &self,
+        own: NodeId,
+        peer: NodeId,
+        theirs: Option<&Program>,
+    ) -> ProgramMatch {
+        let Some(theirs) = theirs else { return ProgramMatch::Unknown };
         let names = self.service.as_deref().zip(theirs.service.as_deref());
         if let Some((our_name, their_name)) = names.filter(|(ours, theirs)| ours != theirs) {
-            return Likeness::OtherService(format!(
+            return ProgramMatch::OtherService(format!(
                 "node {own} runs the service {}, but node {peer} runs {}; restart the wrong one with the right \
                  program, on the same directory",
                 Quoted(our_name),
@@ -36,7 +41,7 @@ impl Program {
         let commands = self.command_shapes().zip(theirs.command_shapes());
         if let Some(place) = commands.and_then(|(ours, theirs)| ours.changes_since(&theirs).misread)
         {
-            return Likeness::OtherService(format!(
+            return ProgramMatch::OtherService(format!(
                 "node {own} would misread the commands of node {peer}: {place}; restart the wrong one with the right \
                  program, on the same directory"
             ));
@@ -44,22 +49,22 @@ impl Program {
         let mut migrations = (1..).zip(self.migrations.iter().zip(&theirs.migrations));
         let shares_migrations = migrations.clone().next().is_some();
         match migrations.find(|(_, (ours, theirs))| ours != theirs) {
-            Some((version, (edited, ran))) => Likeness::OtherMigration(format!(
+            Some((version, (edited, ran))) => ProgramMatch::OtherMigration(format!(
                 "the migration to version {version} differs between nodes {own} and {peer}, so they would get \
                  different databases; undo the edit; if node {own} has the edit, and it changes no result, begin \
                  the script with the line `-- harmless edit: {ran:08x} -> {edited:08x}`"
             )),
-            None if names.is_some() || shares_migrations => Likeness::Same,
-            None => Likeness::Unknown,
+            None if names.is_some() || shares_migrations => ProgramMatch::Same,
+            None => ProgramMatch::Unknown,
         }
     }
 }
 
-impl Likeness {
+impl ProgramMatch {
     pub(crate) fn difference(&self) -> Option<&str> {
         match self {
-            Likeness::OtherService(text) | Likeness::OtherMigration(text) => Some(text),
-            Likeness::Unknown | Likeness::Same => None,
+            ProgramMatch::OtherService(text) | ProgramMatch::OtherMigration(text) => Some(text),
+            ProgramMatch::Unknown | ProgramMatch::Same => None,
         }
     }
 
@@ -71,11 +76,12 @@ impl Likeness {
     /// Returns the reason why a new node must not join these members. During a rename the members have two names,
     /// so one member with the node's name suffices.
     pub(crate) fn objection<'a>(
-        mut members: impl Iterator<Item = &'a Likeness> + Clone,
+        mut members: impl Iterator<Item = &'a ProgramMatch> + Clone,
     ) -> Option<String> {
-        let has_name = members.clone().any(|it| *it == Likeness::Same);
-        let counts = |it: &&Likeness| !(has_name && matches!(it, Likeness::OtherService(_)));
-        members.by_ref().filter(counts).find_map(Likeness::wait)
+        let has_name = members.clone().any(|it| *it == ProgramMatch::Same);
+        let counts =
+            |it: &&ProgramMatch| !(has_name && matches!(it, ProgramMatch::OtherService(_)));
+        members.by_ref().filter(counts).find_map(ProgramMatch::wait)
     }
 }
 
@@ -85,7 +91,7 @@ mod tests {
 
     use super::*;
 
-    fn compare(ours: (Option<&str>, &[u32]), theirs: (Option<&str>, &[u32], u32)) -> Likeness {
+    fn compare(ours: (Option<&str>, &[u32]), theirs: (Option<&str>, &[u32], u32)) -> ProgramMatch {
         let program = |name: Option<&str>, migrations: &[u32]| Program {
             service: name.map(str::to_owned),
             migrations: migrations.to_vec(),
@@ -97,9 +103,9 @@ mod tests {
 
     #[test]
     fn names_are_compared_only_if_both_have_one() {
-        assert_eq!(compare((Some("a"), &[]), (None, &[], 1)), Likeness::Unknown);
-        assert_eq!(compare((None, &[]), (Some("a"), &[], 1)), Likeness::Unknown);
-        assert_eq!(compare((Some("a"), &[]), (Some("a"), &[], 1)), Likeness::Same);
+        assert_eq!(compare((Some("a"), &[]), (None, &[], 1)), ProgramMatch::Unknown);
+        assert_eq!(compare((None, &[]), (Some("a"), &[], 1)), ProgramMatch::Unknown);
+        assert_eq!(compare((Some("a"), &[]), (Some("a"), &[], 1)), ProgramMatch::Same);
         let other = compare((Some("a"), &[]), (Some("b"), &[], 1)).wait().unwrap();
         assert!(other.contains(r#"service "a", but node 2 runs "b""#), "{other}");
     }
@@ -122,14 +128,14 @@ mod tests {
         let members = commands!(Deposit, Withdraw).reported_at(1);
         let compare = |ours: Program| ours.compare(NodeId(1), NodeId(2), members.as_deref());
         assert!(compare(commands!(Withdraw, Deposit)).wait().unwrap().contains("would misread"));
-        assert_eq!(compare(commands!(Deposit, Withdraw, Close)), Likeness::Unknown);
-        assert_eq!(compare(commands!(Deposit)), Likeness::Unknown);
+        assert_eq!(compare(commands!(Deposit, Withdraw, Close)), ProgramMatch::Unknown);
+        assert_eq!(compare(commands!(Deposit)), ProgramMatch::Unknown);
     }
 
     #[test]
     fn only_migrations_that_have_run_are_compared() {
-        assert_eq!(compare((None, &[1, 2]), (None, &[1, 3], 1)), Likeness::Same);
-        assert_eq!(compare((None, &[1]), (None, &[1, 3], 2)), Likeness::Same);
+        assert_eq!(compare((None, &[1, 2]), (None, &[1, 3], 1)), ProgramMatch::Same);
+        assert_eq!(compare((None, &[1]), (None, &[1, 3], 2)), ProgramMatch::Same);
         let edited = compare((None, &[1, 2]), (None, &[1, 3], 2)).wait().unwrap();
         assert!(edited.contains("00000003 -> 00000002"), "{edited}");
         assert!(compare((None, &[1]), (None, &[2], 0)).wait().is_some());
@@ -137,10 +143,10 @@ mod tests {
 
     #[test]
     fn one_member_excuses_a_name_but_no_migration() {
-        let objects = |members: &[Likeness]| Likeness::objection(members.iter()).is_some();
-        let renamed = || Likeness::OtherService(String::new());
-        assert!(objects(&[renamed(), Likeness::Unknown]));
-        assert!(!objects(&[renamed(), Likeness::Same]));
-        assert!(objects(&[Likeness::OtherMigration(String::new()), Likeness::Same]));
+        let objects = |members: &[ProgramMatch]| ProgramMatch::objection(members.iter()).is_some();
+        let renamed = || ProgramMatch::OtherService(String::new());
+        assert!(objects(&[renamed(), ProgramMatch::Unknown]));
+        assert!(!objects(&[renamed(), ProgramMatch::Same]));
+        assert!(objects(&[ProgramMatch::OtherMigration(String::new()), ProgramMatch::Same]));
     }
 }

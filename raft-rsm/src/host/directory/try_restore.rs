@@ -3,7 +3,7 @@
 use crate::Quoted;
 use crate::host::{GroupId, HostDirectory, HostOptions};
 use crate::panics::catch;
-use crate::replica::applier::trial::Trial;
+use crate::replica::applier::try_restore::Trial;
 use crate::storage::export::Original;
 use crate::storage::{Inspection, StorageError, TrialReport};
 
