@@ -12,7 +12,7 @@ use crate::witness::{WITNESS, wait_for_snapshots, wait_until_safe};
 const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 
 /// Keeps a cluster at the version of the store in the previous release.
-const HOLD: [&str; 2] = ["--version-max", "2"];
+const HOLD: [&str; 2] = ["--version-max", "3"];
 
 /// The writes that the ordered caller keeps under way.
 const WINDOW: u8 = 16;
@@ -32,9 +32,9 @@ impl Upgrade {
         let old = released::program("kv-example");
         let mut cluster = Cluster::new(&old, 3, &[&OPTIONS, options].concat()).init();
         PROGRAM.clone_into(&mut cluster.program);
-        // The keys of version 1 may skip versions at the upgrade, which the clients would take for a repeated write.
-        wait_until("version 2 is in force", || {
-            cluster.status().iter().all(|it| it["version"] == 2)
+        // A key may skip versions when the store is upgraded, which the clients would take for a repeated write.
+        wait_until("version 3 is in force", || {
+            cluster.status().iter().all(|it| it["version"] == 3)
         });
         let load = Load::start(&cluster.members, clients);
         let ordered = OrderedCaller::start(&cluster.members, WINDOW.into());
@@ -104,37 +104,57 @@ impl Upgrade {
 fn upgrade_and_return_serve_both_clients() {
     let mut upgrade = Upgrade::start(&[], 1);
     let old = upgrade.old.clone();
-    // A downgrade is possible as long as one node still runs the old program.
-    upgrade.replace(&[1, 2], PROGRAM, &[]);
-    upgrade.replace(&[1, 2], &old, &[]);
-    // With `--version-max`, a downgrade is possible even after the last node is upgraded.
-    upgrade.replace(&[3, 2, 1], PROGRAM, &[&["--auto"], &HOLD[..]].concat());
+    upgrade.replace(&[3, 2, 1], PROGRAM, &["--auto"]);
     // The old program must also open a directory that the current one has created.
     upgrade.cluster.lose(2);
     std::fs::create_dir(upgrade.cluster.data(2)).unwrap();
     upgrade.cluster.restart(2);
-    upgrade.wait_for_library(3);
-    upgrade.replace(&[1, 2, 3], &old, &[]);
-    upgrade.replace(&[1, 2, 3], PROGRAM, &[]);
     upgrade.wait_for_library(4);
-    // The replay crosses the change of the version, and must still agree with the baselines.
+    upgrade.replace(&[1, 2, 3], &old, &[]);
     upgrade.replace(&[1, 2, 3], PROGRAM, &[]);
     upgrade.end();
 }
 
-/// The first current leader puts version 3 in force, and the old nodes follow it despite their option.
+/// The first current leader puts version 4 in force, and the old nodes follow it despite their option.
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_library_version_0_keeps_the_way_back() {
+fn upgrade_from_library_version_3_keeps_the_way_back() {
     let mut upgrade = Upgrade::start(&HOLD, 1);
     let old = upgrade.old.clone();
-    upgrade.wait_for_library(0);
-    upgrade.replace(&[1], PROGRAM, &HOLD);
     upgrade.wait_for_library(3);
+    upgrade.replace(&[1], PROGRAM, &HOLD);
+    upgrade.wait_for_library(4);
     upgrade.replace(&[2, 3], PROGRAM, &HOLD);
     upgrade.replace(&[1, 2, 3], &old, &HOLD);
-    upgrade.wait_for_library(3);
+    upgrade.wait_for_library(4);
     upgrade.end();
+}
+
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_and_return_keep_the_released_cluster_key() {
+    let old = released::program("kv-example");
+    let mut cluster = Cluster::new(&old, 3, &[]);
+    let run = |cluster: &Cluster, program: &str, line: &str| {
+        let mut command = client_command(program, &Vec::from_iter(line.split(' ')));
+        Ran::of(command.env("RAFT_CLUSTER", &cluster.members).current_dir(cluster.dir())).ok()
+    };
+    run(&cluster, &old, "key cluster.key");
+    run(&cluster, &old, "key old.key --role write --name old --signed-by cluster.key");
+    run(&cluster, PROGRAM, "key new.key --role write --name new --signed-by cluster.key");
+    let key = cluster.path("cluster.key");
+    cluster.options = vec!["--tls".to_owned(), key.clone()];
+    let mut cluster = cluster.init();
+    for (id, program) in [PROGRAM, &old].into_iter().flat_map(|it| [(1, it), (2, it), (3, it)]) {
+        program.clone_into(&mut cluster.program);
+        cluster.restart(id);
+        let transfer = ["transfer", "--to", &id.to_string(), "--tls", &key];
+        wait_until("the node leads", || cluster.run(&transfer).code == Some(0));
+        // Each program uses the key that the other one has signed.
+        let version = run(&cluster, PROGRAM, "put key value --tls old.key");
+        let entry = run(&cluster, &old, "get key --json --tls new.key").json();
+        assert_eq!(entry["version"].to_string(), version.text().trim());
+    }
 }
 
 #[test]
@@ -171,8 +191,7 @@ fn upgrade_with_a_witness_and_return_lose_no_write() {
     let spawn = |cluster: &mut Cluster, id, program: &str| {
         program.clone_into(&mut cluster.program);
         let role: &[&str] = if id == WITNESS { &["--witness"] } else { &[] };
-        let hold: &[&str] = if program == PROGRAM { &HOLD } else { &[] };
-        cluster.spawn_auto(id, &[role, hold].concat());
+        cluster.spawn_auto(id, role);
     };
     let mut cluster = Cluster::new(&old, 3, &OPTIONS);
     (1..=3).for_each(|id| spawn(&mut cluster, id, &old));

@@ -13,11 +13,12 @@ use test_support::{copy_dir, released, wait_until};
 use crate::process::{Cluster, PROGRAM, restore};
 use crate::witness::wait_until_safe;
 
-const ARCHIVES: [&[u8]; 4] = [
+const ARCHIVES: [&[u8]; 5] = [
     include_bytes!("stored/0.1.3.tar.gz"),
     include_bytes!("stored/0.1.4.tar.gz"),
     include_bytes!("stored/0.1.5.tar.gz"),
     include_bytes!("stored/0.1.6.tar.gz"),
+    include_bytes!("stored/0.2.0.tar.gz"),
 ];
 
 /// Sends the requests of `make.sh` that have an `Idempotency-Key` once more. Each gets the stored
@@ -186,18 +187,21 @@ fn backup_of_each_archived_release_is_restored_completely() {
     }
 }
 
-/// The archive has the directories of a witness and two full nodes, and the output of `export`. Only the logs
+/// Each archive has the directories of a witness and two full nodes, and the output of `export`. Only the logs
 /// have the key `after`.
 #[test]
 fn witness_and_full_nodes_open_their_released_data() {
-    let mut cluster = with_archive(include_bytes!("stored/0.1.6-witness.tar.gz"), 3);
-    (1..=3).for_each(|id| copy_dir(&cluster.dir().join(format!("n{id}")), &cluster.data(id)));
-    cluster.restart_with(1, &["--witness"]);
-    (2..=3).for_each(|id| cluster.restart(id));
-    wait_until_safe(&cluster);
-    // The majority now needs the witness.
-    cluster.kill(3);
-    cluster.run(&["get", "after"]).ok();
-    cluster.run(&["put", "later", "value"]).ok();
-    assert_eq!(cluster.run(&["export"]).ok().text(), cluster.read("export.txt"));
+    let previous = include_bytes!("stored/0.2.0-witness.tar.gz");
+    for archive in [&include_bytes!("stored/0.1.6-witness.tar.gz")[..], previous] {
+        let mut cluster = with_archive(archive, 3);
+        (1..=3).for_each(|id| copy_dir(&cluster.dir().join(format!("n{id}")), &cluster.data(id)));
+        cluster.restart_with(1, &["--witness"]);
+        (2..=3).for_each(|id| cluster.restart(id));
+        wait_until_safe(&cluster);
+        // The majority now needs the witness.
+        cluster.kill(3);
+        cluster.run(&["get", "after"]).ok();
+        cluster.run(&["put", "later", "value"]).ok();
+        assert_eq!(cluster.run(&["export"]).ok().text(), cluster.read("export.txt"));
+    }
 }

@@ -17,12 +17,13 @@ use crate::Query;
 
 const IDS: [usize; 3] = [1, 2, 3];
 
-const ARCHIVES: [&[u8]; 5] = [
+const ARCHIVES: [&[u8]; 6] = [
     include_bytes!("stored/0.1.2.tar.gz"),
     include_bytes!("stored/0.1.3.tar.gz"),
     include_bytes!("stored/0.1.4.tar.gz"),
     include_bytes!("stored/0.1.5.tar.gz"),
     include_bytes!("stored/0.1.6.tar.gz"),
+    include_bytes!("stored/0.2.0.tar.gz"),
 ];
 
 /// The data of the previous release.
@@ -97,7 +98,7 @@ fn backup_of_each_release_is_restored_completely() {
     }
 }
 
-/// Keeps the way back open. A cluster that the previous release begins with this option stays at library version 0.
+/// Keeps the way back open. A cluster that the previous release begins with this option stays at library version 3.
 const HOLD: &str = " --version-max 2";
 
 fn other_command(site: &ProcessCluster, line: &str) -> std::process::Command {
@@ -128,11 +129,11 @@ fn upgrade_and_return_keep_the_databases_equal() {
 
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_from_library_version_0_keeps_the_way_back() {
+fn upgrade_from_library_version_3_keeps_the_way_back() {
     let mut site = ProcessCluster::with_directories(3);
     IDS.into_iter().for_each(|id| start_other(&mut site, id, HOLD));
     block_on(propose(&connect(&site), "first", receive("nut", 1)));
-    wait_for_library(&site, 0);
+    wait_for_library(&site, 3);
     exchange_programs(&mut site, HOLD);
 }
 

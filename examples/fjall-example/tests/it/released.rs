@@ -1,13 +1,16 @@
-//! The program opens the data of release 0.1.6.
+//! The program opens the data of earlier releases, and works together with the nodes of the previous one.
 //!
-//! The archive has the directory of a killed node, whose snapshot is a stub, and a backup of that directory.
+//! Each archive has the directory of a killed node, whose snapshot is a stub, and a backup of that directory.
 
 use test_support::{ServiceCluster, released, wait_until};
 
+const ARCHIVES: [&[u8]; 2] =
+    [include_bytes!("stored/0.1.6.tar.gz"), include_bytes!("stored/0.2.0.tar.gz")];
+
 /// Returns a node that is down and has no directory, with the unpacked archive beside it.
-fn with_archive() -> ServiceCluster {
+fn with_archive(archive: &[u8]) -> ServiceCluster {
     let cluster = ServiceCluster::new(env!("CARGO_BIN_EXE_fjall-example"), 1, &[]);
-    released::unpack(include_bytes!("stored/0.1.6.tar.gz"), cluster.dir());
+    released::unpack(archive, cluster.dir());
     cluster
 }
 
@@ -26,26 +29,27 @@ fn assert_opens(cluster: &mut ServiceCluster) {
 }
 
 #[test]
-fn node_opens_complete_data_of_the_release() {
-    let mut cluster = with_archive();
-    std::fs::rename(cluster.path("n1"), cluster.data(1)).unwrap();
-    assert_opens(&mut cluster);
+fn node_opens_complete_data_of_each_release() {
+    for mut cluster in ARCHIVES.map(with_archive) {
+        std::fs::rename(cluster.path("n1"), cluster.data(1)).unwrap();
+        assert_opens(&mut cluster);
+    }
 }
 
 #[test]
-fn backup_of_the_release_is_restored_completely() {
-    let mut cluster = with_archive();
-    let data = cluster.data(1).display().to_string();
-    cluster
-        .run(&["restore", "--from", "backup", "--data", &data, "--members", &cluster.members])
-        .ok();
-    assert_opens(&mut cluster);
+fn backup_of_each_release_is_restored_completely() {
+    for mut cluster in ARCHIVES.map(with_archive) {
+        let data = cluster.data(1).display().to_string();
+        cluster
+            .run(&["restore", "--from", "backup", "--data", &data, "--members", &cluster.members])
+            .ok();
+        assert_opens(&mut cluster);
+    }
 }
 
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
 fn upgrade_and_return_keep_all_rows() {
-    const HOLD: &[&str] = &["--version-max", "1"];
     let old = released::program("fjall-example");
     let new = env!("CARGO_BIN_EXE_fjall-example");
     let mut cluster = ServiceCluster::new(&old, 3, &["--snapshot-log-bytes", "4096"]).init();
@@ -53,7 +57,7 @@ fn upgrade_and_return_keep_all_rows() {
     for key in &keys {
         cluster.run(&["put", key, key]).ok();
     }
-    for (program, flags) in [(new, HOLD), (&old, HOLD), (new, &[])] {
+    for program in [new, &old, new] {
         for id in 1..=3 {
             cluster.kill(id);
             // Node 2 keeps its place in the log. The others need a snapshot.
@@ -63,7 +67,7 @@ fn upgrade_and_return_keep_all_rows() {
                 keys.push(key);
             }
             program.clone_into(&mut cluster.program);
-            cluster.restart_with(id, flags);
+            cluster.restart(id);
             cluster.make_leader(id);
             for key in &keys {
                 assert!(cluster.run(&["get", key]).ok().text().trim() == key, "node {id}");
@@ -72,7 +76,6 @@ fn upgrade_and_return_keep_all_rows() {
     }
     wait_until("the nodes compare their rows, and agree", || {
         cluster.run(&["put", "colour", "blue"]).ok();
-        let is_upgraded = cluster.status().iter().all(|node| node["library_version"] == 4);
-        is_upgraded && cluster.run(&["status", "--check"]).code == Some(0)
+        cluster.run(&["status", "--check"]).code == Some(0)
     });
 }

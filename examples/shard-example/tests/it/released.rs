@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use raft_rsm::host::HostClient;
+use raft_rsm::host::{GroupId, HostClient};
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::{Cluster, ConnectOptions, block_on};
+use raft_rsm::{Cluster, ConnectOptions, NodeId, block_on};
 use shard_example::{Clerk, Store};
 use test_support::{Ran, ServiceCluster, TIME_LIMIT, released, wait_until};
 
@@ -18,18 +18,19 @@ use crate::{PROGRAM, hosts, run};
 
 const IDS: [usize; 3] = [1, 2, 3];
 
-const ARCHIVES: [&[u8]; 5] = [
+const ARCHIVES: [&[u8]; 6] = [
     include_bytes!("stored/0.1.2.tar.gz"),
     include_bytes!("stored/0.1.3.tar.gz"),
     include_bytes!("stored/0.1.4.tar.gz"),
     include_bytes!("stored/0.1.5.tar.gz"),
     include_bytes!("stored/0.1.6.tar.gz"),
+    include_bytes!("stored/0.2.0.tar.gz"),
 ];
 
 /// The data of the previous release.
 const PREVIOUS: &[u8] = ARCHIVES[ARCHIVES.len() - 1];
 
-/// Keeps the way back open. An old host with this option also leaves its new groups at library version 0.
+/// Keeps the way back open. An old host with this option also holds its new groups at library version 3.
 const HOLD: [&str; 2] = ["--version-max", "2"];
 
 /// The keys and values that the store must have.
@@ -177,8 +178,17 @@ fn upgrade_of_hosts_and_return_serve_both_clients() {
 fn upgrade_of_hosts_and_return_under_load_lose_no_write() {
     let old = released::program("shard-example");
     let (mut hosts, mut keys) = start(PREVIOUS, &old);
+    IDS.into_iter().for_each(|id| hosts.restart_with(id, &HOLD));
     wait_until_healthy(with(&mut hosts, PROGRAM));
+    run(&hosts, "join 4 --on 1,2,3").ok();
     let client = connect(&hosts);
+    let wait_for_library = |version| {
+        let group = client.group::<()>(GroupId(4));
+        let has_it =
+            |id| block_on(group.status(NodeId(id))).is_ok_and(|it| it.library_version == version);
+        wait_until("the version is in force", || (1..=3).all(has_it));
+    };
+    wait_for_library(3);
     let is_over = Arc::new(AtomicBool::new(false));
     let write = |number: u32| {
         let mut clerk = Clerk::new(Store::new(client.clone()), Arc::new(ThreadRuntime::new()));
@@ -193,12 +203,13 @@ fn upgrade_of_hosts_and_return_under_load_lose_no_write() {
             (key, value)
         })
     };
-    let writers = [1, 2, 3, 4].map(write);
-    for (program, flags) in [(PROGRAM, &HOLD[..]), (&old, &HOLD), (PROGRAM, &[])] {
+    let writers = [1, 2, 3, 4, 5, 6].map(write);
+    for (program, flags) in [(PROGRAM, &HOLD[..]), (&old, &[]), (PROGRAM, &[])] {
         for id in IDS {
             with(&mut hosts, program).restart_with(id, flags);
             wait_until_healthy(&hosts);
         }
+        wait_for_library(4);
     }
     is_over.store(true, Ordering::Relaxed);
     keys.extend(writers.map(|writer| writer.join().unwrap()));

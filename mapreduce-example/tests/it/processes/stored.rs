@@ -11,11 +11,12 @@ use test_support::{copy_dir, released};
 use super::PROGRAM;
 use super::cluster::Cluster;
 
-const ARCHIVES: [&[u8]; 4] = [
+const ARCHIVES: [&[u8]; 5] = [
     include_bytes!("stored/0.1.3.tar.gz"),
     include_bytes!("stored/0.1.4.tar.gz"),
     include_bytes!("stored/0.1.5.tar.gz"),
     include_bytes!("stored/0.1.6.tar.gz"),
+    include_bytes!("stored/0.2.0.tar.gz"),
 ];
 
 /// Clears the fields that change with time. The stored attempts have no workers any more, so their
