@@ -74,7 +74,7 @@ pub(crate) struct Latencies(Histogram<u64>);
 
 /// The longest latency that can be recorded. No request takes longer, because the command line accepts no
 /// longer deadline.
-const LATENCY_MAX: Duration = Duration::from_secs(86_400);
+const LATENCY_MAX: Duration = Duration::from_hours(24);
 
 /// The time limit for closing a session. A session that is not closed expires by itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -190,13 +190,13 @@ struct OneClient<'r> {
     number: u32,
     clerk: Clerk,
     shared: &'r Shared<'r>,
-    random: Random,
+    random: fastrand::Rng,
     report: Report,
 }
 
 impl<'r> OneClient<'r> {
     fn new(number: u32, clerk: Clerk, shared: &'r Shared<'r>) -> OneClient<'r> {
-        let random = Random(shared.options.seed ^ (u64::from(number) << 32));
+        let random = fastrand::Rng::with_seed(shared.options.seed ^ (u64::from(number) << 32));
         let report = Report::new(shared.prefix);
         OneClient { number, clerk, shared, random, report }
     }
@@ -208,8 +208,8 @@ impl<'r> OneClient<'r> {
             {
                 break;
             }
-            let key = self.random.below(keys);
-            let reads = self.random.below(100) < u32::from(reads_percent);
+            let key = self.random.u32(..keys);
+            let reads = self.random.u8(..100) < reads_percent;
             let name = (self.number, operation);
             let begun = Instant::now();
             let outcome = match reads {
@@ -340,33 +340,9 @@ fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A uniform random number generator (`SplitMix64`), which chooses keys and kinds of requests.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u32) -> u32 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        let high = (mixed ^ (mixed >> 31)) >> 32;
-        u32::try_from((high * u64::from(bound)) >> 32).unwrap_or(0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn random_choice_covers_all_keys_evenly() {
-        let mut random = Random(7);
-        let mut seen = [0; 10];
-        for _ in 0..10_000 {
-            seen[random.below(10) as usize] += 1;
-        }
-        assert!(seen.iter().all(|count| (800..1200).contains(count)), "{seen:?}");
-    }
 
     #[test]
     fn report_merges_results_of_all_clients() {

@@ -18,7 +18,7 @@ use crate::fence::{FencedFile, Token};
 use crate::fenced::FencedLock;
 
 /// The time limit of each step. It is reached only if the demonstration fails.
-const TIME_LIMIT: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_mins(1);
 
 /// The lease time. If the holder of a lock is killed or paused, the next worker gets the lock after
 /// this time.

@@ -213,6 +213,7 @@ fn is_line_feed(byte: &u8) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::ErrorKind;
 
     use super::*;
@@ -239,7 +240,7 @@ mod tests {
         FencedFile::new(&path).append(token(7), "seven").unwrap();
         // The second instance simulates another process.
         let other = FencedFile::new(&path);
-        assert!(matches!(other.append(token(6), "six"), Err(AppendError::Stale(_))));
+        assert_matches!(other.append(token(6), "six"), Err(AppendError::Stale(_)));
         other.append(token(10), "ten\nand more").unwrap();
         assert_eq!(std::fs::read_to_string(path).unwrap(), "7\tseven\n10\tten and more\n");
     }
@@ -250,7 +251,7 @@ mod tests {
         let path = dir.path().join("file");
         let file = FencedFile::new(&path);
         let failed = file.append_with(token(7), "seven", |_| Err(ErrorKind::Other.into()));
-        assert!(matches!(failed, Err(AppendError::File { .. })), "{failed:?}");
+        assert_matches!(failed, Err(AppendError::File { .. }));
         // The file was created, but has no line.
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "");
         let mut synced = Vec::new();
@@ -291,7 +292,7 @@ mod tests {
         for text in ["dear diary\n", "dear diary", "7\tseven\ndear diary", "7\tseven\ndiary\n"] {
             std::fs::write(&path, text).unwrap();
             let outcome = FencedFile::new(&path).append(token(8), "eight");
-            assert!(matches!(outcome, Err(AppendError::NoToken { .. })), "{text:?}");
+            assert_matches!(outcome, Err(AppendError::NoToken { .. }), "{text:?}");
             assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
         }
     }
@@ -305,8 +306,8 @@ mod tests {
         for number in 1..=5 {
             file.append(token(number), &long).unwrap();
         }
-        assert!(matches!(file.append(token(4), "four"), Err(AppendError::Stale(_))));
+        assert_matches!(file.append(token(4), "four"), Err(AppendError::Stale(_)));
         let too_long = "x".repeat(LINE_BYTES_MAX);
-        assert!(matches!(file.append(token(6), &too_long), Err(AppendError::TooLong { .. })));
+        assert_matches!(file.append(token(6), &too_long), Err(AppendError::TooLong { .. }));
     }
 }

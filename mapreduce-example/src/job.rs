@@ -146,8 +146,8 @@ impl<'a> Piece<'a> {
         self.contents.split_inclusive(|byte| *byte == b'\n').map(move |line| {
             let begin = offset;
             offset += line.len() as u64;
-            let line = line.strip_suffix(b"\n").unwrap_or(line);
-            (begin, line.strip_suffix(b"\r").unwrap_or(line))
+            let line = line.trim_suffix(b"\n");
+            (begin, line.trim_suffix(b"\r"))
         })
     }
 }

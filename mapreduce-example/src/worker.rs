@@ -70,7 +70,7 @@ const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The default time after which an attempt that reports no progress counts as hung. Hadoop uses the
 /// same value. It is much longer than any access to a store takes, including all retries.
-pub const HANG_MAX: Duration = Duration::from_secs(600);
+pub const HANG_MAX: Duration = Duration::from_mins(10);
 
 /// Options of a worker.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

@@ -32,7 +32,7 @@ use crate::{Node, TermRuns};
 
 /// The time of every node after [`Node::canonicalize`]. It is large enough that computing an earlier time,
 /// such as `NOW - interval`, does not underflow.
-const NOW: Duration = Duration::from_secs(3600);
+const NOW: Duration = Duration::from_hours(1);
 
 /// A seed for which the first random number is a multiple of [`Node::LEARNER_ONE_IN`]. With it, a
 /// learner never skips an election that it may start (see `Node::is_needed`).

@@ -149,7 +149,7 @@ impl Options {
             check_quorum: true,
             write_stall_max: Duration::from_secs(5),
             lease: None,
-            catch_up_max: Duration::from_secs(60),
+            catch_up_max: Duration::from_mins(1),
             seed: id.0,
             limits: Limits::default(),
         }

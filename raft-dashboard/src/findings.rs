@@ -269,7 +269,7 @@ impl<'e> Judge<'e> {
     }
 
     fn witnesses(&self) -> Vec<NodeId> {
-        self.freshest.map(Status::witnesses).unwrap_or_default()
+        self.freshest.map_or_default(Status::witnesses)
     }
 
     /// Returns the remedy for the full disk of one of these nodes.

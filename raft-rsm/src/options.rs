@@ -273,7 +273,7 @@ impl Options {
             apply_inline_max: Duration::ZERO,
             batch_delay_max: Duration::from_millis(2),
             large_command_bytes: None,
-            snapshot_timeout: Duration::from_secs(10 * 60),
+            snapshot_timeout: Duration::from_mins(10),
             requests_pending_max: 64 * KIB,
             requests_pending_bytes_max: 64 * MIB,
             queries_pending_max: 64 * KIB,
@@ -284,10 +284,10 @@ impl Options {
             divergence_check_entries: 1024,
             accept_change: None,
             version_max: u32::MAX,
-            session_idle_max: Duration::from_secs(60 * 60),
+            session_idle_max: Duration::from_hours(1),
             sessions_max: 100_000,
             session_bytes_max: 64 * MIB as u64,
-            name_age_max: Duration::from_secs(10 * 60),
+            name_age_max: Duration::from_mins(10),
             names_max: 250_000,
             name_bytes_max: 64 * MIB as u64,
             shutdown_timeout: Duration::from_secs(5),
@@ -326,7 +326,7 @@ impl Options {
     /// For example, the only voter of a cluster needs no election timeout.
     /// `is_new` lets a host leave out the problems that another of its replicas has had.
     pub(crate) fn warn_of_extremes(&self, is_new: impl Fn(&'static str) -> bool) {
-        const YEAR: Duration = Duration::from_secs(366 * 24 * 60 * 60);
+        const YEAR: Duration = Duration::from_hours(366 * 24);
         let core = &self.core;
         let warn = |problem: &'static str| {
             if is_new(problem) {

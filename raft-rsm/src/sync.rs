@@ -21,13 +21,3 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     interleavings::await_turn_at(mutex);
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
-
-/// Calls a function when this value is dropped. If a task owns the value, the function runs even if the task
-/// is cancelled or never starts.
-pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
-
-impl<F: FnMut()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}

@@ -90,6 +90,8 @@ pub(crate) fn write(value: &impl Serialize) -> serde_json::Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<Parsed<T>, JsonError> {
@@ -143,6 +145,6 @@ mod tests {
     fn many_short_items_exceed_the_limit_on_memory() {
         let text = format!("[{}null]", "null,".repeat(40_000));
         let error = parse::<Vec<Option<[[u64; 32]; 4]>>>(text.as_bytes()).unwrap_err();
-        assert!(matches!(error, JsonError::Exceeded(Exceeded::Memory(_))), "{error}");
+        assert_matches!(error, JsonError::Exceeded(Exceeded::Memory(_)));
     }
 }

@@ -44,7 +44,7 @@ const UPLOAD_RATE_MIN: u64 = 8 << 10;
 
 /// How long a request is repeated after its first failure. The repetitions keep the signature of the first
 /// attempt, which S3 and Azure accept for 15 minutes.
-const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
+const OUTAGE_MAX: Duration = Duration::from_mins(10);
 
 /// Replaces [`OUTAGE_MAX`] if a server has never answered, and the settings are probably wrong. For example,
 /// `object_store` asks a metadata service whenever the credentials are missing, even on a machine without one.
@@ -52,7 +52,7 @@ const MISTAKE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How long `object_store` resumes a broken download, counted from the start of the request. This exceeds
 /// the time that a range of 8 MiB needs on a slow link.
-const RESUME_MAX: Duration = Duration::from_secs(30 * 60);
+const RESUME_MAX: Duration = Duration::from_mins(30);
 
 /// The error codes with which S3 or its service for credentials asks for a repetition, although the status
 /// is 400 or 409.
@@ -345,7 +345,7 @@ impl Clients {
         let is_mistake = !self.has_answered.load(Ordering::Relaxed)
             && (is_misconfiguration(error) || is_for_metadata(request));
         let wait_max = if is_mistake { MISTAKE_WAIT_MAX } else { OUTAGE_MAX };
-        let cause = causes(error).last().map(ToString::to_string).unwrap_or_default();
+        let cause = causes(error).last().map_or_default(ToString::to_string);
         Setback { cause, wait_max }
     }
 

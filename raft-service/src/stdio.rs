@@ -245,7 +245,7 @@ pub(crate) fn escape_panics() {
 fn tell_panic(panic: &PanicHookInfo<'_>) {
     let error = panic.payload().downcast_ref::<io::Error>().map(|error| with_causes(error));
     let message = panic.payload_as_str().or(error.as_deref()).unwrap_or("the panic has no message");
-    let place = panic.location().map(ToString::to_string).unwrap_or_default();
+    let place = panic.location().map_or_default(ToString::to_string);
     let thread = std::thread::current();
     let thread = thread.name().unwrap_or("<unnamed>");
     let mut text = format!("thread '{thread}' panicked at {place}: {:#}", Quoted(message));

@@ -79,7 +79,7 @@ const HOST_CLIENT: u64 = 1000;
 const CLUSTER: ClusterId = ClusterId(1);
 
 /// A run that has not ended after this much virtual time fails, because it hangs.
-const RUN_MAX: Duration = Duration::from_secs(900);
+const RUN_MAX: Duration = Duration::from_mins(15);
 
 /// Registers the state machines in the options of a host. It is called at each start of the host.
 pub type AddMachines = Box<dyn Fn(HostOptions, &World, NodeId) -> HostOptions + Send + Sync>;
@@ -327,9 +327,8 @@ impl World {
             HostOptions::new(self.cluster_of(id), &list.join(",").parse().unwrap(), id, "/");
         // Without healing at some hosts, the seeds also reach `group repair`.
         (if is_old || !self.setup.heals { options.without_healing() } else { options })
-            .segment_bytes(self.setup.segment_bytes)
+            .scale_down(self.setup.segment_bytes, self.setup.turns_max)
             .tail_bytes_max(self.setup.tail_bytes_max)
-            .turns_max(self.setup.turns_max)
             .probe(Arc::new(self.probe(id)))
             .options(move |group, options| {
                 options.snapshot_log_bytes = log_bytes;

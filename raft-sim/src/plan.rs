@@ -27,7 +27,7 @@ pub(crate) const SPARES: usize = 2;
 
 /// The maximum duration of the faults. The limit bounds the memory of a plan, because all faults are drawn
 /// before the run.
-pub(crate) const DURATION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const DURATION_MAX: Duration = Duration::from_hours(24);
 
 /// The limits within which a seed's plan is drawn. If a number is `None`, the seed decides it.
 #[derive(Clone, Debug, PartialEq)]

@@ -178,7 +178,7 @@ impl Runtime for Inline {
 mod tests {
     use super::*;
 
-    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    const DAY: Duration = Duration::from_hours(24);
 
     #[test]
     fn sleep_is_never_too_short_on_a_drifting_clock() {

@@ -17,7 +17,7 @@ const SELECTIONS_MAX: usize = 150;
 
 /// The time limit of the search, after which it begins no further run. A single run takes half a
 /// minute if a state machine loops forever.
-const TIME_MAX: Duration = Duration::from_secs(600);
+const TIME_MAX: Duration = Duration::from_mins(10);
 
 /// The smallest failing run that was found.
 #[derive(Clone, Debug)]

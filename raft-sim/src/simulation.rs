@@ -66,7 +66,7 @@ const RECOVERED_WITHIN: Duration = Duration::from_secs(40);
 
 /// How long a run is allowed to go on after its last fault, in virtual time. This is much longer than the sum
 /// of the run's other time limits.
-const OVERTIME_MAX: Duration = Duration::from_secs(600);
+const OVERTIME_MAX: Duration = Duration::from_mins(10);
 
 /// A simulation of a cluster. Set its bounds, state machine and workload, then run it: see the
 /// [example](crate).

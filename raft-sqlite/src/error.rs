@@ -128,7 +128,7 @@ pub(crate) fn wait_while<T>(
         match open() {
             Err(error) if may_pass(&error) => {
                 let waited = began.get_or_insert_with(Instant::now).elapsed();
-                if waited >= Duration::from_secs(60) {
+                if waited >= Duration::from_mins(1) {
                     return Err(error);
                 }
                 thread::sleep(Duration::from_millis(10));

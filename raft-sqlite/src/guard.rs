@@ -252,7 +252,7 @@ impl Guard {
         self.is_command.store(false, Ordering::Relaxed);
         let call = lock(&self.call).take();
         let runs_again = call.as_ref().is_some_and(Call::has_seen_old_state);
-        let seen = call.map(|call| call.seen).unwrap_or_default();
+        let seen = call.map_or_default(|call| call.seen);
         let result = result.unwrap_or_else(|panic| match runs_again {
             true => Err(SqlError::new(ROLLED_BACK)),
             false => resume_unwind(panic),

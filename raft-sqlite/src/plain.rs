@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// The timeout for an export's temporary node. It is a week, so that even a very large database can finish.
-const WAIT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+const WAIT_MAX: Duration = Duration::from_hours(7 * 24);
 
 /// Writes a backup with the content of the SQLite database `file` to the empty or absent directory `backup`.
 /// The command `restore` starts a cluster from that backup, and `group restore` a group. A program of

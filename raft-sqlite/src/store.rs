@@ -407,7 +407,7 @@ impl Store {
     /// full-text index can cause that error at each query, so the search runs at most once a minute.
     pub(crate) fn suspect_damage(&self) {
         let mut searched_at = lock(&self.searched_at);
-        if searched_at.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
+        if searched_at.is_none_or(|at| at.elapsed() >= Duration::from_mins(1)) {
             self.failure(io::ErrorKind::InvalidData.into());
             *searched_at = Some(Instant::now());
         }

@@ -163,7 +163,7 @@ impl Trigger<'_> {
         let (left, [operator, right @ ..]) = split_before(condition, &["=", "IS", "IN"]) else {
             return matches!(condition, [it] if it.is_among(&["1", "TRUE"]));
         };
-        let right = right.strip_prefix(&[Token::Mark('=')]).unwrap_or(right);
+        let right = right.trim_prefix(&[Token::Mark('=')]);
         let [left, right] = [left, right].map(|it| split(without_parentheses(it), ","));
         let accepts_null = operator.is_keyword("IS");
         let is_same = |(left, right): (&&[Token<'_>], &&[Token<'_>])| {

@@ -13,7 +13,7 @@ use crate::views::OpenFile;
 /// The pause after each block of 256 KiB. So the thread reads at most 16 MiB a second.
 const BLOCK_PAUSE: Duration = Duration::from_micros(15_625);
 /// The pause between two passes through one database.
-const PASS_PAUSE: Duration = Duration::from_secs(60);
+const PASS_PAUSE: Duration = Duration::from_mins(1);
 /// How often the thread looks for databases that are idle or are due for their next pass.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// A database on a host closes after it was not used for this time.

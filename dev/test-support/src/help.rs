@@ -33,7 +33,7 @@ pub fn check_help_pages(program: &Path, run: &dyn Fn(&str) -> String) {
         for example in unwrapped.split(&format!("{program} ")).skip(1) {
             let mut shown = String::new();
             for word in example.split([' ', '`']) {
-                let known = pages.get(&shown).map(|page| subcommands(page)).unwrap_or_default();
+                let known = pages.get(&shown).map_or_default(|page| subcommands(page));
                 if known.is_empty() || !word.starts_with(|c: char| c.is_ascii_lowercase()) {
                     break;
                 }

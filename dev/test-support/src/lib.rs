@@ -7,7 +7,6 @@ mod assertions;
 mod chromium;
 mod cluster;
 mod dir;
-mod flag;
 mod help;
 pub mod http;
 mod length;
@@ -29,7 +28,6 @@ pub use self::assertions::assert_contains;
 pub use self::chromium::Browser;
 pub use self::cluster::{NodeProcess, ProcessCluster};
 pub use self::dir::{TestDir, copy_dir};
-pub use self::flag::SetOnDrop;
 pub use self::help::{check_help_of_program, check_help_pages};
 pub use self::length::{is_long, quick_or_full, seeds, short_or_long};
 #[cfg(unix)]

@@ -10,7 +10,7 @@ use crate::wait::poll;
 use crate::{Ran, TIME_LIMIT, eventually};
 
 /// The time limit for the whole run of a process, which may be a long job.
-const RUN_TIME_LIMIT: Duration = Duration::from_secs(300);
+const RUN_TIME_LIMIT: Duration = Duration::from_mins(5);
 
 /// A child process. Dropping this kills it, as `kill -9` does.
 pub struct Process {
@@ -131,7 +131,7 @@ impl Process {
     }
 
     fn log(&self) -> String {
-        String::from_utf8_lossy(&self.stderr.received.lock().unwrap().lines.concat()).into_owned()
+        String::from_utf8_lossy_owned(self.stderr.received.lock().unwrap().lines.concat())
     }
 }
 

@@ -62,7 +62,7 @@ impl Ran {
 
 impl From<Output> for Ran {
     fn from(Output { status, stdout, stderr }: Output) -> Ran {
-        Ran { code: status.code(), stdout, stderr: String::from_utf8_lossy(&stderr).into_owned() }
+        Ran { code: status.code(), stdout, stderr: String::from_utf8_lossy_owned(stderr) }
     }
 }
 

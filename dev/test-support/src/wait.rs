@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The time limit of each wait. It is reached only if a test hangs.
-pub const TIME_LIMIT: Duration = Duration::from_secs(120);
+pub const TIME_LIMIT: Duration = Duration::from_mins(2);
 
 /// The longest pause between two checks of a condition.
 const PAUSE_MAX: Duration = Duration::from_millis(200);

@@ -210,6 +210,8 @@ pub(super) fn revoked(answered: &Answered<Response>) -> Result<(), ClientError> 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const V1: Version = Version(1);
@@ -218,24 +220,21 @@ mod tests {
     fn first_version_error_is_definite() {
         let first = |response| Answered { response, resent: false };
         let mismatch = Response::VersionMismatch { current: V1 };
-        assert!(matches!(
+        assert_matches!(
             put(first(mismatch.clone())),
             Err(PutError::VersionMismatch { current: V1 })
-        ));
-        assert!(matches!(put(first(Response::NoKey)), Err(PutError::NoKey)));
-        assert!(matches!(
-            delete(first(mismatch)),
-            Err(DeleteError::VersionMismatch { current: V1 })
-        ));
-        assert!(matches!(delete(first(Response::NoKey)), Err(DeleteError::NoKey)));
+        );
+        assert_matches!(put(first(Response::NoKey)), Err(PutError::NoKey));
+        assert_matches!(delete(first(mismatch)), Err(DeleteError::VersionMismatch { current: V1 }));
+        assert_matches!(delete(first(Response::NoKey)), Err(DeleteError::NoKey));
     }
 
     #[test]
     fn version_error_of_resent_write_is_maybe() {
         for response in [Response::VersionMismatch { current: V1 }, Response::NoKey] {
             let again = Answered { response, resent: true };
-            assert!(matches!(put(again.clone()), Err(PutError::Maybe)));
-            assert!(matches!(delete(again), Err(DeleteError::Maybe)));
+            assert_matches!(put(again.clone()), Err(PutError::Maybe));
+            assert_matches!(delete(again), Err(DeleteError::Maybe));
         }
     }
 

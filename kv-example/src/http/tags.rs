@@ -99,9 +99,10 @@ pub(super) fn precondition(headers: &HeaderMap, tag: &HeaderValue) -> Preconditi
         let values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
         let mut tags = values.flat_map(|value| value.split(|byte| *byte == b',')).peekable();
         tags.peek()?;
-        Some(tags.map(<[u8]>::trim_ascii).any(|other| {
-            other == b"*" || other.strip_prefix(weak).unwrap_or(other) == tag.as_bytes()
-        }))
+        Some(
+            tags.map(<[u8]>::trim_ascii)
+                .any(|other| other == b"*" || other.trim_prefix(weak) == tag.as_bytes()),
+        )
     };
     // RFC 9110, section 13.1: a weak tag (`W/`) never satisfies `If-Match`.
     if has(&IF_MATCH, b"") == Some(false) {

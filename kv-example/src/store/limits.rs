@@ -108,7 +108,7 @@ impl LimitError {
 pub const TRANSACTION_PARTS_MAX: usize = 128;
 
 /// The maximum time to live of a lease.
-pub const LEASE_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+pub const LEASE_TTL_MAX: Duration = Duration::from_hours(24);
 
 /// Why a node cannot have these limits.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -241,6 +241,8 @@ impl Limits {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use raft_rsm::transport::TcpLimits;
 
     use super::*;
@@ -322,7 +324,7 @@ mod tests {
             limits.key_bytes_max = KEY_BYTES_POSSIBLE;
             limits.value_bytes_max = VALUE_BYTES_POSSIBLE;
         });
-        assert!(matches!(both, Err(ImpossibleLimits::Transaction(_))), "{both:?}");
+        assert_matches!(both, Err(ImpossibleLimits::Transaction(_)));
         let bytes_min = 2 * Limits::default().value_bytes_max;
         let history = possible(|limits| limits.history_bytes_max = 1000);
         assert_eq!(history, Err(ImpossibleLimits::History { bytes: 1000, bytes_min }));

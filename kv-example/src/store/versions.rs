@@ -17,7 +17,7 @@ const RECOVERED_INDEX_MIN: u64 = 1 << 50;
 
 /// A new cluster runs version 1 of the state machine until its last member has started, and records no deletions
 /// meanwhile. Up to this log time, the store assumes that there were none, so that its keys still count from 1.
-pub(crate) const FOUNDING_MAX: Duration = Duration::from_secs(60);
+pub(crate) const FOUNDING_MAX: Duration = Duration::from_mins(1);
 
 /// Upper bounds for the versions that the store has forgotten.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]

@@ -125,6 +125,7 @@ impl<R: BufRead> Iterator for Lines<R> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
 
     use super::*;
 
@@ -186,6 +187,6 @@ mod tests {
         assert!(error.starts_with("line 2 "), "{error}");
         let results: Vec<_> = Lines::new(text.as_slice()).collect();
         assert_eq!(results.len(), 2);
-        assert!(matches!(results[1], Err(LinesError::TooLong { line: 2 })));
+        assert_matches!(results[1], Err(LinesError::TooLong { line: 2 }));
     }
 }

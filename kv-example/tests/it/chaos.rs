@@ -8,6 +8,7 @@
 mod binary;
 mod http;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -179,7 +180,7 @@ impl Chaos {
 
     fn judge(&self, protocol: &str, told: &Told, once: &[String]) {
         let verdict = check(&VersionedStore::<String, String>::new(), told);
-        assert!(matches!(verdict, Verdict::Linearizable), "{verdict:#?}");
+        assert_matches!(verdict, Verdict::Linearizable, "{verdict:#?}");
         let versions = versions(&self.cluster());
         for key in once {
             assert_eq!(versions.get(key), Some(&1), "{key} was acknowledged");

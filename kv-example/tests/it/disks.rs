@@ -18,7 +18,7 @@ use crate::witness::{self, WITNESS};
 fn works(command: &mut Command) -> bool {
     let why = match command.output() {
         Ok(output) if output.status.success() => return true,
-        Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
+        Ok(output) => String::from_utf8_lossy_owned(output.stderr),
         Err(error) => error.to_string(),
     };
     test_support::skip(format!("{} does not work: {why}", command.get_program().display()));

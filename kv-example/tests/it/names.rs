@@ -40,7 +40,7 @@ fn is_in_own_network(test: &str, hosts: &str, resolv_conf: &str) -> bool {
     };
     let failure = match in_network("true").output() {
         Ok(probe) if probe.status.success() => None,
-        Ok(probe) => Some(String::from_utf8_lossy(&probe.stderr).into_owned()),
+        Ok(probe) => Some(String::from_utf8_lossy_owned(probe.stderr)),
         Err(error) => Some(error.to_string()),
     };
     if let Some(why) = failure {

@@ -311,5 +311,5 @@ fn bytes(hexadecimal: &str) -> Vec<u8> {
 }
 
 fn text(hexadecimal: &str) -> String {
-    String::from_utf8_lossy(&bytes(hexadecimal)).into_owned()
+    String::from_utf8_lossy_owned(bytes(hexadecimal))
 }

@@ -12,7 +12,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use crate::fence::Token;
 
 /// The time limit for each answer of the holder.
-const TIME_LIMIT: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_mins(1);
 
 /// A process that holds a lock. Dropping this kills the process.
 pub(super) struct Holder {

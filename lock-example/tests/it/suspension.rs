@@ -49,7 +49,7 @@ fn holder_notices_loss_soon_after_machine_suspension() {
         let locks = lock_example::fenced::FencedLock::new(clerk, runtime.clone());
         // The lease is renewed every eight hours. If the keeper relied on a timer, it would notice
         // the loss only at the next renewal.
-        let day = Duration::from_secs(24 * 3600);
+        let day = Duration::from_hours(24);
         let guard = locks.acquire("l", day, TIME_LIMIT).await.unwrap();
         runtime.seconds.store(day.as_secs(), Ordering::Relaxed);
         tokio::time::timeout(TIME_LIMIT, guard.lost()).await.expect("the lock is lost");

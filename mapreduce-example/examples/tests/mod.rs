@@ -1,5 +1,6 @@
 //! Tests of MapReduce: the coordinator alone, and a job in real processes.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::process;
@@ -49,7 +50,7 @@ fn full_coordinator_forgets_only_an_ended_job() {
     coordinator.submit(500, plan());
     let attempts = (1..).map_while(|hour| take(&mut coordinator, hour * 3600)).count();
     assert_eq!(attempts, ATTEMPTS_MAX as usize);
-    assert!(matches!(coordinator.query(Query::Outcome(500)), Some(Err(_))));
+    assert_matches!(coordinator.query(Query::Outcome(500)), Some(Err(_)));
     assert_eq!((1..500).map_while(|id| coordinator.submit(id, plan())).count(), JOBS_MAX);
     assert!(coordinator.jobs.values().all(|job| job.outcome.is_none()));
 }

@@ -101,7 +101,7 @@ pub(crate) const STRAGGLER_MIN: Duration = Duration::from_secs(1);
 /// An attempt that has run for this time is always a straggler. This holds even if the median duration is
 /// longer, or if too few tasks have finished to know the median. A needless second attempt costs little,
 /// because it runs only on a worker that has no other task to start.
-pub(crate) const STRAGGLER_AFTER: Duration = Duration::from_secs(60);
+pub(crate) const STRAGGLER_AFTER: Duration = Duration::from_mins(1);
 
 /// Checks a job's specification against the limits. The error is the reason for a refusal.
 ///

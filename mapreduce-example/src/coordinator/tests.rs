@@ -204,9 +204,9 @@ fn full_queue_accepts_a_job_when_another_has_ended() {
         table.submit(spec(1, 1, 1));
     }
     let submit = || Command::Submit { token: u128::MAX, spec: spec(1, 1, 1) };
-    assert!(matches!(table.apply(submit()), Response::Refused(_)));
+    assert_matches!(table.apply(submit()), Response::Refused(_));
     table.apply(Command::Cancel { job: first });
-    assert!(matches!(table.apply(submit()), Response::Submitted(_)));
+    assert_matches!(table.apply(submit()), Response::Submitted(_));
 }
 
 #[test]
@@ -415,7 +415,7 @@ fn closed_coordinator_ends_workers_after_the_last_job() {
     let (mut table, job) = Table::with_job(spec(0, 1, 1));
     table.apply(Command::Close);
     let refused = table.apply(Command::Submit { token: 99, spec: spec(0, 1, 1) });
-    assert!(matches!(refused, Response::Refused(_)));
+    assert_matches!(refused, Response::Refused(_));
     let reduce = table.begin(ANN, &[], 1);
     assert!(
         !table.finish(ANN, &reduce).ends

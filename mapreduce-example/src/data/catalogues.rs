@@ -158,6 +158,8 @@ impl Excerpt {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::data::{RunWriter, Stores};
 
@@ -184,7 +186,7 @@ mod tests {
             assert_eq!(sources[0].segment, run.segments[partition]);
         }
         assert_eq!(reads, 11);
-        assert!(matches!(catalogues.read(&output, 95), Err(DataError::Damaged { .. })));
+        assert_matches!(catalogues.read(&output, 95), Err(DataError::Damaged { .. }));
         catalogues.forget(&output.last);
         assert_eq!(catalogues.lock().bytes, 0);
     }

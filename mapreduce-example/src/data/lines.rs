@@ -167,7 +167,7 @@ impl Pieces {
 /// Removes a final Ctrl-Z from the last line of an input. Old DOS and Windows programs mark the end
 /// of a text with it.
 pub(super) fn without_end_mark(line: &[u8]) -> &[u8] {
-    line.strip_suffix(b"\x1A").unwrap_or(line)
+    line.trim_suffix(b"\x1A")
 }
 
 fn memchr(bytes: &[u8]) -> Option<usize> {

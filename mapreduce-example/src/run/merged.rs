@@ -90,7 +90,7 @@ impl Head<'_> {
     /// The line without its line feed. With the line feed, `a\t` would sort before `a`, since a tab
     /// is less than a line feed.
     fn without_end(&self) -> &[u8] {
-        self.line.strip_suffix(b"\n").unwrap_or(&self.line)
+        self.line.trim_suffix(b"\n")
     }
 }
 

@@ -13,7 +13,7 @@ use super::*;
 
 const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 type Disks = [Arc<MemoryStorage>; 3];
 

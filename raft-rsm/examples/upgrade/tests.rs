@@ -3,6 +3,7 @@
 use std::env;
 use std::fmt::Debug;
 use std::fs;
+use std::mem::DropGuard;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use raft_rsm::testing::shape_of;
 use raft_rsm::{Client, ClientError, ConnectOptions, Status};
-use test_support::{ProcessCluster, SetOnDrop, TIME_LIMIT, eventually, wait_until};
+use test_support::{ProcessCluster, TIME_LIMIT, eventually, wait_until};
 
 use super::*;
 
@@ -129,7 +130,7 @@ fn cluster_is_upgraded_under_load_of_old_and_new_clients() {
 
     let progress = Progress::default();
     let (mut added, [high, unknown]) = thread::scope(|scope| {
-        let ends = SetOnDrop(&progress.ends);
+        let ends = DropGuard::new(&progress.ends, |flag| flag.store(true, Ordering::Relaxed));
         let plain = scope.spawn(|| {
             let add = |number| {
                 let name = format!("old {number}");

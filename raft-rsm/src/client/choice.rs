@@ -202,7 +202,7 @@ impl Router {
         let choice = match undecided.take().filter(|_| ended > *seen) {
             Some(tally) => Err(tally),
             None => {
-                let choice = self.poll(ends_at).await;
+                let choice = self.poll_addresses(ends_at).await;
                 self.polls.ended.fetch_add(1, Ordering::Relaxed);
                 choice
             }
@@ -213,7 +213,7 @@ impl Router {
     }
 
     /// Asks all addresses once, and restricts the connector if their answers allow a choice.
-    async fn poll(&self, ends_at: Duration) -> Choice {
+    async fn poll_addresses(&self, ends_at: Duration) -> Choice {
         let mut tally = self.tally();
         let Some(chosen) = self.ask(&mut tally, ends_at).await else { return Err(tally) };
         let disagreement = tally.disagreement();

@@ -178,6 +178,8 @@ fn parse(input: &[u8]) -> Result<Parsed, DecodeEntryError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use raft_core::NodeId;
 
     use super::*;
@@ -226,7 +228,7 @@ mod tests {
             for len in 0..out.len() {
                 let mut input = Bytes::copy_from_slice(&out[..len]);
                 let error = decode_entry(&mut input).unwrap_err();
-                assert!(matches!(error, DecodeEntryError::Truncated { .. }), "{error}");
+                assert_matches!(error, DecodeEntryError::Truncated { .. });
                 assert_eq!(input.len(), len);
             }
         }
@@ -254,7 +256,7 @@ mod tests {
             let mut bytes = encoded()[..ENTRY_HEADER_BYTES].to_vec();
             bytes[16] = kind;
             let error = decode_entry(&mut Bytes::from(bytes)).unwrap_err();
-            assert!(matches!(error, DecodeEntryError::UnknownKind { .. }), "{error}");
+            assert_matches!(error, DecodeEntryError::UnknownKind { .. });
         }
     }
 }

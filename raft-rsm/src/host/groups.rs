@@ -25,6 +25,7 @@ mod restore;
 pub(super) mod upload;
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -47,7 +48,7 @@ use crate::replica::raft::start::check_options;
 use crate::runtime::{Job, blocking, within};
 use crate::storage::StorageError;
 use crate::storage::export::EXPORT;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
 /// How long healing waits for a client's next step, so as not to interfere with the client's operation. After
@@ -422,7 +423,7 @@ impl Groups {
     /// This keeps concurrent additions to different groups from exceeding the limit together.
     fn take_place(&self) -> Result<impl Sized, GroupError> {
         let before = self.count().fetch_add(1, Ordering::Relaxed);
-        let place = OnDrop(|| _ = self.count().fetch_sub(1, Ordering::Relaxed));
+        let place = DropGuard::new((), |()| _ = self.count().fetch_sub(1, Ordering::Relaxed));
         if before < self.groups_max { Ok(place) } else { Err(self.at_limit()) }
     }
 

@@ -70,10 +70,10 @@ const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 
 /// The time limit for healing one group whose replica is still catching up. After that, the group gives way
 /// to another, because the host heals at most [`HEALING_MAX`] groups at once.
-const RETURN_MAX: Duration = Duration::from_secs(10 * 60);
+const RETURN_MAX: Duration = Duration::from_mins(10);
 
 /// How long a replica must have been without a vote before the host suspects an interrupted move.
-const LEFT_OVER_AFTER: Duration = Duration::from_secs(2 * 60);
+const LEFT_OVER_AFTER: Duration = Duration::from_mins(2);
 
 /// Starts the healing task. It ends when the host closes its port.
 pub(super) fn start(groups: &Arc<Groups>, client: HostClient, runtime: &Arc<dyn Runtime>) {

@@ -31,7 +31,7 @@ const BACKUPS_MAX: usize = 4;
 const READS_MAX: usize = 16;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// A backup ends after this time without a request.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_MAX: Duration = Duration::from_mins(1);
 /// How often a backup task checks whether all answered commands are durable. The task must poll, because the
 /// status does not notify its watchers of each write.
 const CHECK_DISK_EACH: Duration = Duration::from_millis(5);

@@ -168,6 +168,7 @@ impl RunningChecksum {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::HashMap;
     use std::time::Duration;
 
@@ -287,9 +288,9 @@ mod tests {
             })
         };
         let marks = all([&mut known, &mut unknown, &mut off], ANEW_EACH_ENTRIES);
-        assert!(matches!(marks, [Some(_), None, None]), "{marks:?}");
+        assert_matches!(marks, [Some(_), None, None]);
         let marks = all([&mut known, &mut unknown, &mut off], 2 * ANEW_EACH_ENTRIES);
-        assert!(matches!(marks, [Some(one), Some(other), None] if one == other), "{marks:?}");
+        assert_matches!(marks, [Some(one), Some(other), None] if one == other);
     }
 
     #[test]

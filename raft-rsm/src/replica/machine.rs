@@ -223,7 +223,7 @@ impl<M: StateMachine> Machine for M {
     }
 
     fn program(&mut self) -> Program {
-        let migrations = self.database().map(|it| it.migration_checksums()).unwrap_or_default();
+        let migrations = self.database().map_or_default(|it| it.migration_checksums());
         program_of::<M>(migrations)
     }
 

@@ -100,7 +100,7 @@ impl Recorded {
     }
 
     pub(crate) fn capacity(&self, call: Call) -> Capacity {
-        self.timed[call as usize].as_ref().map(|it| it.capacity).unwrap_or_default()
+        self.timed[call as usize].as_ref().map_or_default(|it| it.capacity)
     }
 
     /// Returns whether a call that has ended at the time `now` gets a warning.
@@ -114,7 +114,7 @@ impl Recorded {
     }
 
     fn latencies(&self, call: Call) -> Latencies {
-        self.timed[call as usize].as_ref().map(|it| it.latencies.clone()).unwrap_or_default()
+        self.timed[call as usize].as_ref().map_or_default(|it| it.latencies.clone())
     }
 
     pub(crate) fn with(&self, transport: Option<TransportCounters>) -> Metrics {

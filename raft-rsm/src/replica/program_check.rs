@@ -182,7 +182,7 @@ impl ProgramCheck {
 }
 
 fn drop_outdated(baseline: &mut Baseline, log: &Restored) {
-    let snapshot = log.snapshot.as_ref().map(|meta| meta.last).unwrap_or_default();
+    let snapshot = log.snapshot.as_ref().map_or_default(|meta| meta.last);
     // A snapshot from a leader replaces a log that lacks the snapshot's last entry (§7).
     let keeps_log = log.terms.contains(snapshot);
     baseline.state.take_if(|(last, _)| *last != snapshot);

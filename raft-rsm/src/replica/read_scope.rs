@@ -2,12 +2,13 @@
 //! reads.
 
 use std::cell::RefCell;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use raft_core::LogIndex;
 
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 
 thread_local! {
     static CURRENT: RefCell<Option<ReadScope>> = const { RefCell::new(None) };
@@ -72,7 +73,7 @@ impl ReadScope {
     /// Makes this the current scope while `work` runs.
     pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         CURRENT.set(Some(self.clone()));
-        let _leave = OnDrop(|| CURRENT.set(None));
+        let _leave = DropGuard::new((), |()| CURRENT.set(None));
         work()
     }
 }

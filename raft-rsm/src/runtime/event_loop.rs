@@ -25,6 +25,7 @@ mod task;
 pub(crate) mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Wake, Waker};
@@ -42,7 +43,7 @@ use super::pool::Work;
 use super::suspension::Suspension;
 use super::timer::OwnedTimer;
 use super::{Job, Runtime};
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 
 /// The standby thread checks the loop's progress at this interval. So that thread takes over once an iteration has
 /// lasted between one and two intervals.
@@ -344,7 +345,7 @@ impl Shared {
                 if uses_threads {
                     // Dropping `run` runs the task. So if no thread can start and the runtime drops the work,
                     // the task still runs, on this thread.
-                    let run = OnDrop(move || task.run());
+                    let run = DropGuard::new((), move |()| task.run());
                     self.threads.spawn_blocking("task", Box::new(move || drop(run)));
                 } else {
                     task.run();
@@ -404,7 +405,7 @@ impl Shared {
     /// start. The guard acts when it is dropped, but only if `generation` is still the current one.
     fn abort_on_drop(self: &Arc<Self>, generation: u64) -> impl Send + use<> {
         let shared = Arc::clone(self);
-        OnDrop(move || {
+        DropGuard::new((), move |()| {
             let state = lock(&shared.state);
             if state.generation == generation {
                 shared.stop(state);

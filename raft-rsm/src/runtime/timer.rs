@@ -26,7 +26,7 @@ const IDLE: Duration = Duration::from_secs(10);
 
 /// The longest single wait of the thread. For a longer sleep, the thread waits several times,
 /// because some operating systems refuse very long waits.
-const WAIT_MAX: Duration = Duration::from_secs(3600);
+const WAIT_MAX: Duration = Duration::from_hours(1);
 
 pub(super) struct Timer {
     origin: Instant,
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn dropped_sleep_is_removed_from_the_timer() {
         let timer = OwnedTimer::new();
-        let mut sleep = Box::pin(timer.sleep(Duration::from_secs(3600)));
+        let mut sleep = Box::pin(timer.sleep(Duration::from_hours(1)));
         let mut context = Context::from_waker(Waker::noop());
         assert!(sleep.as_mut().poll(&mut context).is_pending());
         assert!(sleep.as_mut().poll(&mut context).is_pending());

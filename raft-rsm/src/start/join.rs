@@ -163,6 +163,7 @@ pub(crate) async fn known_already(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use async_trait::async_trait;
@@ -231,7 +232,7 @@ mod tests {
     fn joining_node_does_not_ask_itself() {
         assert_eq!(joins(THREE, vec![Some(7), Some(7), Some(8)]), Ok(ClusterId(7)));
         let alone = joins("3=host:3", vec![None, None, Some(8)]);
-        assert!(matches!(alone, Err(JoinError::NobodyToAsk { .. })), "{alone:?}");
+        assert_matches!(alone, Err(JoinError::NobodyToAsk { .. }));
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub(super) mod restore;
 mod until;
 
 use std::io;
+use std::mem::DropGuard;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -42,7 +43,6 @@ use crate::codec::protocol::{Chunk, Manifest};
 use crate::codec::refusal::IN_DATABASE;
 use crate::error::Cause;
 use crate::identity::GroupLabel;
-use crate::sync::OnDrop;
 
 /// A function that opens the files of a backup. It blocks.
 pub(crate) type OpenSource = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
@@ -128,7 +128,7 @@ pub(crate) struct Source {
     _lock: Option<Box<dyn Lock>>,
     /// Removes `dir` on drop, if `dir` is a temporary copy. This field is last, so that the files are closed
     /// before the removal.
-    removal: Option<OnDrop<Box<dyn FnMut() + Send + Sync>>>,
+    removal: Option<DropGuard<(), Box<dyn FnOnce(()) + Send + Sync>>>,
 }
 
 impl Source {
@@ -203,7 +203,7 @@ impl Source {
     /// ignored.
     pub(super) fn remove_on_drop(&mut self, fs: Arc<dyn FileSystem>) {
         let dir = self.dir.clone();
-        self.removal = Some(OnDrop(Box::new(move || drop(fs.remove_all(&dir)))));
+        self.removal = Some(DropGuard::new((), Box::new(move |()| drop(fs.remove_all(&dir)))));
     }
 
     /// Reads a chunk for a remote client. The caller must limit the chunk's length.

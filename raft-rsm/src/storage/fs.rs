@@ -22,7 +22,7 @@ use crate::sync::lock;
 
 /// The time limit for getting a free file descriptor. A longer shortage is probably a descriptor leak, which
 /// only a process restart can fix.
-const DESCRIPTOR_WAIT: Duration = Duration::from_secs(60);
+const DESCRIPTOR_WAIT: Duration = Duration::from_mins(1);
 /// The pause between two attempts to get a file descriptor.
 const OPEN_AGAIN: Duration = Duration::from_millis(10);
 

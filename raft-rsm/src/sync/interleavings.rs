@@ -4,15 +4,14 @@
 //! [`super::lock`]. It does not switch at atomics, or within the channels of `futures`.
 
 use std::cell::Cell;
+use std::mem::DropGuard;
 use std::sync::{Mutex, TryLockError};
 use std::time::Duration;
 
 use shuttle::scheduler::RandomScheduler;
 use shuttle::{Config, FailurePersistence, Runner};
 
-use super::OnDrop;
-
-/// The stack size of each test thread. A driver round needs a large stack in an unoptimised build.
+/// The stack size of each test thread. A driver pass needs a large stack in an unoptimised build.
 const STACK_BYTES: usize = 1024 * 1024;
 
 thread_local! {
@@ -25,7 +24,7 @@ pub(crate) fn explore(orders: usize, test: impl Fn() + Send + Sync + 'static) {
     config.stack_size = STACK_BYTES;
     config.failure_persistence = FailurePersistence::None;
     IS_EXPLORING.set(true);
-    let _end = OnDrop(|| IS_EXPLORING.set(false));
+    let _end = DropGuard::new((), |()| IS_EXPLORING.set(false));
     Runner::new(RandomScheduler::new_from_seed(0, orders), config).run(test);
 }
 

@@ -170,7 +170,7 @@ pub fn a_sleep_is_never_too_short(runtime: Arc<dyn Runtime>) {
 pub fn sleeps_complete_in_the_order_of_their_ends(runtime: Arc<dyn Runtime>) {
     let inner = Arc::clone(&runtime);
     let first = on_task(&*runtime, async move {
-        let long = inner.sleep(Duration::from_secs(3600)).map(|()| "long");
+        let long = inner.sleep(Duration::from_hours(1)).map(|()| "long");
         let short = inner.sleep(Duration::from_millis(20)).map(|()| "short");
         futures::future::select(long, short).await.factor_first().0
     });
@@ -193,7 +193,7 @@ pub fn a_dropped_sleep_disturbs_no_other(runtime: Arc<dyn Runtime>) {
         (&mut kept).now_or_never();
         for _ in 0..100 {
             inner.sleep(duration / 2).now_or_never();
-            assert!(inner.sleep(Duration::from_secs(3600)).now_or_never().is_none());
+            assert!(inner.sleep(Duration::from_hours(1)).now_or_never().is_none());
         }
         kept.await;
         let slept = inner.now() - start;

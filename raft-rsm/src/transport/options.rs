@@ -185,10 +185,10 @@ impl Default for TcpLimits {
             write_timeout: Duration::from_secs(5),
             keep_alive: Duration::from_secs(1),
             silence_max: Duration::from_secs(5),
-            idle_max: Duration::from_secs(60),
+            idle_max: Duration::from_mins(1),
             reconnect_min: Duration::from_millis(20),
             reconnect_max: Duration::from_secs(1),
-            forget_after: Duration::from_secs(60),
+            forget_after: Duration::from_mins(1),
             place_held: Duration::from_secs(1),
             shutdown_timeout: Duration::from_secs(10),
         }

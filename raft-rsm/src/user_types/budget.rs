@@ -10,6 +10,7 @@
 mod limited;
 
 use std::cell::{Cell, RefCell};
+use std::mem::DropGuard;
 use std::sync::{Mutex, MutexGuard};
 
 use serde::de::{DeserializeOwned, Deserializer, Error};
@@ -18,7 +19,7 @@ use self::limited::Limited;
 use super::check::Probe;
 use super::encode::SerdeError;
 use super::shape::skipped;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::versions;
 
 const MIB: usize = 1024 * 1024;
@@ -266,7 +267,7 @@ impl Budget {
         };
         rest.continue_from(self);
         LENT.set(Some(rest));
-        OnDrop(|| LENT.take().iter().for_each(|rest| self.continue_from(rest)))
+        DropGuard::new((), |()| LENT.take().iter().for_each(|rest| self.continue_from(rest)))
     }
 
     fn continue_from(&self, other: &Budget) {
@@ -373,6 +374,7 @@ enum Items {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeMap;
 
     use serde::Deserialize;
@@ -417,8 +419,8 @@ mod tests {
         struct Boxed(#[allow(dead_code, reason = "only its decoding counts")] Large);
         assert_eq!(limit_of::<Vec<Large>>(&zeroes(1000)), None);
         let many = zeroes(40_000);
-        assert!(matches!(limit_of::<Vec<Large>>(&many), Some(Exceeded::Memory(_))));
-        assert!(matches!(limit_of::<Vec<Box<Boxed>>>(&many), Some(Exceeded::Memory(_))));
+        assert_matches!(limit_of::<Vec<Large>>(&many), Some(Exceeded::Memory(_)));
+        assert_matches!(limit_of::<Vec<Box<Boxed>>>(&many), Some(Exceeded::Memory(_)));
     }
 
     #[test]
@@ -427,7 +429,7 @@ mod tests {
             let many = zeroes(4_000_000);
             let budget = Budget::for_request(many.len());
             assert!(decode_limited::<T>(1, &many, &budget).is_err());
-            assert!(matches!(budget.exceeded(), Some(Exceeded::Memory(_))));
+            assert_matches!(budget.exceeded(), Some(Exceeded::Memory(_)));
             budget.used_bytes()
         }
         assert!(used_bytes::<Vec<Option<String>>>() < 2 * LARGE_BYTES);
@@ -448,7 +450,7 @@ mod tests {
         let maps =
             |count: usize| [postcard::to_stdvec(&count).unwrap(), [1, 0, 0].repeat(count)].concat();
         assert_eq!(limit_of::<Maps>(&maps(10_000)), None);
-        assert!(matches!(limit_of::<Maps>(&maps(100_000)), Some(Exceeded::Memory(_))));
+        assert_matches!(limit_of::<Maps>(&maps(100_000)), Some(Exceeded::Memory(_)));
     }
 
     #[test]

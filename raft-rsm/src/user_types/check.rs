@@ -110,7 +110,7 @@ pub(super) struct RoundTrip {
 
 impl RoundTrip {
     pub(super) fn new<T: Serialize>(version: u32, copy: Option<T>, budget: Budget) -> RoundTrip {
-        let readings = budget.into_probe().map(Probe::into_readings).unwrap_or_default();
+        let readings = budget.into_probe().map_or_default(Probe::into_readings);
         let examine = || RoundTrip {
             readings,
             copy: copy.as_ref().and_then(|copy| Survey::of(copy).ok()),

@@ -12,6 +12,7 @@ mod tests;
 use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
+use std::mem::DropGuard;
 use std::ops::{Deref, DerefMut};
 
 use serde::de::{self, DeserializeOwned, Visitor};
@@ -21,7 +22,6 @@ use self::decoder::Decoder;
 use self::encoder::{Encoder, Sorting};
 use super::budget::Budget;
 use super::encode::SerdeError;
-use crate::sync::OnDrop;
 
 /// The name of the newtype struct by which our serializers and deserializers recognize the wrapper.
 pub(super) const NAME: &str = "raft_rsm::SelfDescribing";
@@ -134,7 +134,7 @@ pub(super) fn sorting_hash_tables<T>(write: impl FnOnce() -> T) -> T {
 
 fn with_sorting<T>(sorting: Sorting, write: impl FnOnce() -> T) -> (T, Sorting) {
     let before = SORTING.replace(sorting);
-    let _restore = OnDrop(move || SORTING.set(before));
+    let _restore = DropGuard::new((), move |()| SORTING.set(before));
     (write(), SORTING.get())
 }
 

@@ -111,7 +111,7 @@ impl ContentError {
 
     fn for_restore(&self, state_type: &str, change: Option<String>) -> io::Error {
         let remedy = if self.needs_wrapper() { UNCHECKED_IMAGE } else { STORED };
-        let change = change.map(|change| format!("{change}; ")).unwrap_or_default();
+        let change = change.map_or_default(|change| format!("{change}; "));
         let text = format!("the image does not hold a `{state_type}`: {self}; {change}{remedy}");
         io::Error::new(io::ErrorKind::InvalidData, text)
     }

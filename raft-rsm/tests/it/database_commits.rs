@@ -64,7 +64,7 @@ impl Database<(), Vec<u32>> for History {
         self.file = folder.map(|folder| folder.join("history"));
         let content = self.file.as_ref().and_then(|file| fs::read(file).ok());
         (self.bookmark, self.items) =
-            content.map(|it| postcard::from_bytes(&it).unwrap()).unwrap_or_default();
+            content.map_or_default(|it| postcard::from_bytes(&it).unwrap());
         self.committed.lock().unwrap().clone_from(&self.items);
         Ok(self.bookmark.clone())
     }

@@ -1,6 +1,7 @@
 //! Storage removes a record that a crash has torn. Any other damage is an error that names the file
 //! and the offset.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::path::PathBuf;
 
@@ -176,7 +177,7 @@ fn two_bad_records_at_the_end_are_damage() {
     disk.put(&mark(), &[]);
     disk.put(&segment(1), &bad);
     let error = reopen(&disk).expect_err("damage");
-    assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
+    assert_matches!(error, StorageError::Damaged { .. });
 }
 
 #[test]
@@ -240,11 +241,11 @@ fn storage_writes_nothing_after_a_failed_sync() {
     let (disk, storage) = log(&options(), 3);
     disk.fail("sync", ErrorKind::Other);
     let error = append(&storage, entry(4, 10)).expect_err("the sync failed");
-    assert!(matches!(error, StorageError::Io { action: "sync", .. }), "{error}");
+    assert_matches!(error, StorageError::Io { action: "sync", .. });
     disk.journal();
     for _ in 0..3 {
         let error = append(&storage, entry(4, 10)).expect_err("a sync failed before");
-        assert!(matches!(error, StorageError::Stopped), "{error}");
+        assert_matches!(error, StorageError::Stopped);
     }
     assert_eq!(disk.journal(), []);
 }
@@ -408,7 +409,7 @@ fn snapshot_damage_is_found_on_reading() {
     for len in [0, 31, 1000, good.len() - 1] {
         disk.put(path, &good[..len]);
         let error = reopen(&disk).expect_err("damage");
-        assert!(matches!(error, StorageError::Damaged { .. }), "{len} bytes: {error}");
+        assert_matches!(error, StorageError::Damaged { .. }, "{len} bytes: {error}");
     }
 }
 

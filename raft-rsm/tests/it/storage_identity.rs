@@ -1,6 +1,7 @@
 //! A data directory stores the identity of its node. A start with the wrong directory is refused
 //! with an explanation.
 
+use std::assert_matches;
 use std::path::Path;
 
 use raft_rsm::raft_core::{Configuration, EntryId, LogIndex, NodeId, SnapshotMeta, Term};
@@ -26,7 +27,7 @@ fn is_in_use(result: Result<FileStorage, StorageError>, place: &Path) -> bool {
 /// Returns the message of a refused start, and checks that it names `place`.
 fn refused(result: Result<FileStorage, StorageError>, place: &Path) -> String {
     let error = result.expect_err("it is refused");
-    assert!(matches!(error, StorageError::Refused { .. }), "{error:?}");
+    assert_matches!(error, StorageError::Refused { .. });
     let sentence = error.to_string();
     assert_contains(&sentence, &[place.to_str().unwrap()]);
     sentence
@@ -158,7 +159,7 @@ fn another_format_is_refused() {
     std::fs::write(&segment, bytes).unwrap();
     refused(open_files(options(dir.path())), &file);
     std::fs::write(&file, text).unwrap();
-    assert!(matches!(open_files(options(dir.path())), Err(StorageError::Damaged { .. })));
+    assert_matches!(open_files(options(dir.path())), Err(StorageError::Damaged { .. }));
 }
 
 #[test]
@@ -185,7 +186,7 @@ fn a_changed_identity_is_damage() {
         bad[byte] ^= 1;
         std::fs::write(&file, &bad).unwrap();
         let error = open_files(options(dir.path())).expect_err("it is damaged");
-        assert!(matches!(error, StorageError::Damaged { .. }), "byte {byte}: {error}");
+        assert_matches!(error, StorageError::Damaged { .. }, "byte {byte}: {error}");
     }
 }
 
@@ -198,7 +199,7 @@ fn error_names_a_path_that_is_not_a_directory() {
         [create(options(&file)), open_files(options(&file)), create(options(&file.join("x")))]
     {
         let error = result.expect_err("a file is in the way");
-        assert!(matches!(error, StorageError::Io { .. }), "{error:?}");
+        assert_matches!(error, StorageError::Io { .. });
         assert_contains(&error, &[file.to_str().unwrap()]);
     }
 }

@@ -1,5 +1,6 @@
 //! The last survivor of a cluster starts a new cluster with its data.
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -146,9 +147,9 @@ fn recovery_makes_other_members_learners() {
 fn recovery_refuses_non_members_and_directories_in_use() {
     let disk = survivor(4);
     let error = recover(&disk, &"2=new:2".parse().unwrap()).unwrap_err();
-    assert!(matches!(error, StorageError::Refused { .. }), "{error}");
+    assert_matches!(error, StorageError::Refused { .. });
     let storage = open(&disk, &options()).unwrap();
-    assert!(matches!(recovery(&disk), Err(StorageError::InUse { .. })));
+    assert_matches!(recovery(&disk), Err(StorageError::InUse { .. }));
     drop(storage);
     recovery(&disk).unwrap();
     open(&disk, &options()).expect("it was only looked at");

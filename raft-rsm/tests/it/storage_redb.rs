@@ -1,5 +1,6 @@
 //! Tests of [`RedbStorage`] on a real disk.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
@@ -160,7 +161,7 @@ fn missing_used_or_foreign_database_is_refused() {
     let Database { _dir, path, .. } = database();
     assert!(open(&path, 1).is_err() && !path.exists());
     let storage = create(&path, Configuration::default()).unwrap();
-    assert!(matches!(open(&path, 1), Err(StorageError::InUse { .. })));
+    assert_matches!(open(&path, 1), Err(StorageError::InUse { .. }));
     let identity = storage.identity();
     drop(storage);
     assert_fails(create(&path, Configuration::default()), "(`RedbStorage::open`)");

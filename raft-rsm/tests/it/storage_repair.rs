@@ -3,6 +3,7 @@
 
 mod full_disk;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::PathBuf;
@@ -249,7 +250,7 @@ fn directory_is_closed_to_old_programs_until_repaired() {
     assert!(damaged.values().any(|file| *file == copy));
     for index in [11, 12] {
         assert!(identity().contains("format 3\n") && identity().contains("\nlost 12 3\n"));
-        assert!(matches!(block_on(storage.load()), Err(StorageError::Refused { .. })));
+        assert_matches!(block_on(storage.load()), Err(StorageError::Refused { .. }));
         block_on(storage.write(append(index))).unwrap();
     }
     assert_eq!(check(&storage), None);
@@ -325,6 +326,6 @@ fn damaged_copy_is_refused_before_it_looks_for_a_source() {
     let original = Refusing(Some(storage.identity()));
     drop(storage);
     damage(&disk, "command 2");
-    assert!(matches!(start(&disk, &original), Err(ServeError::Copied { .. })));
+    assert_matches!(start(&disk, &original), Err(ServeError::Copied { .. }));
     assert_fails(start(&disk, &Refusing(None)), "is damaged");
 }

@@ -65,7 +65,7 @@ const PARSER_BYTES_MAX: usize = 2 * HEAD_BYTES_MAX;
 const PARSER_HEADERS_MAX: usize = HEADERS_MAX + 25;
 
 /// With [`Policy::FirstCome`], the server closes each connection once it has been open for this long.
-const AGE_MAX: Duration = Duration::from_secs(600);
+const AGE_MAX: Duration = Duration::from_mins(10);
 
 /// How the server keeps the number of connections within its limit.
 #[derive(Copy, Clone, PartialEq, Eq)]

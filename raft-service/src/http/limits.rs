@@ -19,7 +19,7 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time from a response until the head of the next request has arrived. It exceeds the time for
 /// which usual proxies and clients reuse an idle connection, such as 90 s in Traefik, because a request that
 /// crosses the server's close fails. A waiting connection keeps no client out, since a new one replaces it.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// The longest pause between two parts of a request body.
 pub const BODY_PAUSE_MAX: Duration = Duration::from_secs(10);

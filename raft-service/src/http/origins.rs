@@ -29,7 +29,7 @@ use super::guard::Rule;
 use super::head::IDEMPOTENCY_KEY;
 
 /// How long a browser may remember the answer to a preflight request.
-const PREFLIGHT_AGE_MAX: Duration = Duration::from_secs(600);
+const PREFLIGHT_AGE_MAX: Duration = Duration::from_mins(10);
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 

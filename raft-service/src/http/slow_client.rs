@@ -201,7 +201,7 @@ mod tests {
     }
 
     fn test_length() -> Duration {
-        test_support::short_or_long(10 * WRITE_TIMEOUT, Duration::from_secs(3600))
+        test_support::short_or_long(10 * WRITE_TIMEOUT, Duration::from_hours(1))
     }
 
     #[tokio::test(start_paused = true)]

@@ -131,7 +131,7 @@ impl Open {
     }
 }
 
-const RETRY_AFTER_PANIC: Duration = Duration::from_secs(24 * 3600);
+const RETRY_AFTER_PANIC: Duration = Duration::from_hours(24);
 
 const UNKNOWN_ID: &str = "unknown-id";
 

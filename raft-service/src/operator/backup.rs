@@ -35,7 +35,7 @@ const COPY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// How long to wait for a running node to take a snapshot. A backup needs that snapshot if the node's state
 /// is in a database.
-const SNAPSHOT_WAIT: Duration = Duration::from_secs(10 * 60);
+const SNAPSHOT_WAIT: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
@@ -377,7 +377,7 @@ async fn from_directory(
 /// Asks the nodes for their status. Keeps only the statuses of nodes in the same cluster as the data
 /// directory `source`.
 async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
-    let members = source.configuration().map(|it| it.members()).unwrap_or_default();
+    let members = source.configuration().map_or_default(|it| it.members());
     let answers = match ask_all(client).await {
         Ok(answers) => answers,
         Err(error) => {

@@ -191,7 +191,7 @@ pub(super) fn create_private(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let missing = Vec::from_iter(dir.ancestors().take_while(|it| !it.is_dir()).map(Path::to_owned));
     for new in missing.iter().rev() {
         // Another process may create the directory at the same time.
-        StdFileSystem.create_dir(new).or_else(|error| new.is_dir().then_some(()).ok_or(error))?;
+        StdFileSystem.create_dir(new).or_else(|error| new.is_dir().ok_or(error))?;
     }
     Ok(missing)
 }

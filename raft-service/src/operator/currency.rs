@@ -18,7 +18,7 @@ use crate::stdio::tell;
 
 /// The command stops waiting for a source that makes no progress for this long.
 const STALL_MAX: Duration = Duration::from_secs(10);
-const WAIT_MAX: Duration = Duration::from_secs(10 * 60);
+const WAIT_MAX: Duration = Duration::from_mins(10);
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
 /// How far a replica has come.

@@ -332,8 +332,8 @@ pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
         }
         (Err(error @ ClientError::Transfer(TransferError::NoCandidate)), _) => {
             let view = view_within(&client, &args.target.cluster, args.timeout).await;
-            let why = view.map(|view| why_no_candidate(&view, to)).unwrap_or_default();
-            let node = to.map(|to| format!("node {to}: ")).unwrap_or_default();
+            let why = view.map_or_default(|view| why_no_candidate(&view, to));
+            let node = to.map_or_default(|to| format!("node {to}: "));
             return Err(Failure::refused(format!("{node}{error}{why}")));
         }
         (Err(error @ ClientError::Transfer(_)), _) => return Err(Failure::refused(error)),

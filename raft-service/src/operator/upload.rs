@@ -37,7 +37,7 @@ const PARTS_AT_ONCE: usize = 2;
 /// The time limit for each step of cleaning up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an upload looks for its object after the request that completes it has failed.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_mins(1);
 /// The start of the name of a claim.
 const CLAIM: &str = "claim-";
 /// The empty file with which a backup to a directory takes that directory. A `file://` URL may name the same

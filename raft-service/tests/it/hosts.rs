@@ -2,6 +2,7 @@
 
 mod evidence;
 
+use std::mem::DropGuard;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +13,7 @@ use raft_rsm::{Cluster, Context, StateMachine, block_on};
 use raft_service::Service;
 use serde_json::{Value, json};
 use test_cluster::{connect_options, snapshots_of};
-use test_support::{Browser, ProcessCluster, Ran, SetOnDrop, eventually, wait_until};
+use test_support::{Browser, ProcessCluster, Ran, eventually, wait_until};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
@@ -232,7 +233,7 @@ fn hosts_are_wiped_in_turn_under_load_and_lose_nothing() {
     let answered = thread::scope(|scope| {
         let writers =
             [0, 1, 2, 3].map(|it| scope.spawn(move || write_to_all(client, count, it, is_over)));
-        let ends_load = SetOnDrop(is_over);
+        let ends_load = DropGuard::new(is_over, |flag| flag.store(true, Ordering::Relaxed));
         for id in 1..=3 {
             hosts.wipe(id);
             let http = hosts.start_host(id, options);

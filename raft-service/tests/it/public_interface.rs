@@ -275,7 +275,7 @@ fn read_path<'w, 't>(
         while matches!(words.first(), Some(&"{" | &",")) {
             words = read_path(&words[1..], segments.clone(), true, found);
         }
-        return words.strip_prefix(&["}"]).unwrap_or(words);
+        return words.trim_prefix(&["}"]);
     }
     let [name, rest @ ..] = words else { return words };
     if !is_name(name) && *name != "*" {

@@ -1,5 +1,6 @@
 //! The manual's rolling restart, under load, with a state that takes long to restore.
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
@@ -7,9 +8,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use raft_rsm::{Client, Cluster, block_on};
 use test_cluster::connect_options;
-use test_support::{
-    ProcessCluster, SetOnDrop, eventually, free_address, short_or_long, wait_until,
-};
+use test_support::{ProcessCluster, eventually, free_address, short_or_long, wait_until};
 
 use crate::http::client as http;
 use crate::processes::{Counter, Programs, Query, RESTORE_SECONDS, Run};
@@ -97,7 +96,7 @@ fn under_load(client: &Client<Counter>, staying: &[http::Client], restart: impl 
             }
             scope.spawn(move || repeat(&|| next_total(&mut subscribe_at(node))));
         }
-        let ends_load = SetOnDrop(is_over);
+        let ends_load = DropGuard::new(is_over, |flag| flag.store(true, SeqCst));
         restart();
         drop(ends_load);
         subscriber.join().unwrap()

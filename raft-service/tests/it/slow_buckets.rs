@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 const USER: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "tester"), ("AWS_SECRET_ACCESS_KEY", "a secret")];
 
-const OUTAGE: Duration = Duration::from_secs(3 * 60);
+const OUTAGE: Duration = Duration::from_mins(3);
 
 thread_local! {
     static WARNINGS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
@@ -171,7 +171,7 @@ async fn download_may_take_minutes_until_it_stalls() {
         assert_eq!(chunks.try_next().await.unwrap().unwrap(), "x");
     }
     tokio::time::pause();
-    let stalled = tokio::time::timeout(Duration::from_secs(3600), chunks.try_next());
+    let stalled = tokio::time::timeout(Duration::from_hours(1), chunks.try_next());
     stalled.await.expect("the download ends").unwrap_err();
 }
 
@@ -183,7 +183,7 @@ async fn upload_to_a_silent_store_ends() {
         tokio::time::pause();
         stream
     };
-    let upload = tokio::time::timeout(Duration::from_secs(3600), store.put(&key, "text".into()));
+    let upload = tokio::time::timeout(Duration::from_hours(1), store.put(&key, "text".into()));
     let (uploaded, _stream) = tokio::join!(upload, serve);
     uploaded.expect("the upload ends").unwrap_err();
 }

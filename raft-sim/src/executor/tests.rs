@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use futures::FutureExt;
 
 use super::*;
@@ -60,7 +62,7 @@ fn killed_process_never_runs_and_drops_its_tasks() {
         panic!("it was killed before");
     });
     executor.work_after(process, "work", MS, work);
-    assert!(matches!(executor.step(), Step::Ran { .. }));
+    assert_matches!(executor.step(), Step::Ran { .. });
     executor.kill(process);
     run(&executor);
     assert_eq!(Arc::strong_count(&held), 1);
@@ -98,7 +100,7 @@ fn panic_ends_only_its_own_task() {
     executor.spawn(WORLD, "bad", async { panic!("no") }.boxed());
     let Step::Panicked { name, message, .. } = executor.step() else { panic!("it panics") };
     assert_eq!((&*name, &*message), ("bad", "no"));
-    assert!(matches!(executor.step(), Step::Idle));
+    assert_matches!(executor.step(), Step::Idle);
 }
 
 #[test]

@@ -30,7 +30,7 @@ pub(super) const FAULTS: [Fault; 24] = [
     ("pause", |world, id, _| _ = world.life(id).map(|it| world.executor.pause(it.process))),
     ("isolation", |world, id, _| world.isolate(id)),
     ("hanging disk", |world, id, _| {
-        world.disks[&id].set_stuck_until(Some(world.now() + Duration::from_secs(3600)));
+        world.disks[&id].set_stuck_until(Some(world.now() + Duration::from_hours(1)));
         lock(&world.restarts).insert(id);
     }),
     ("restart", |world, id, random| world.restart(id, any_crash(random))),

@@ -149,7 +149,7 @@ impl World {
     /// with a higher priority keeps sending offers until it is the leader. The current leader may be slow to
     /// accept an offer: it doubles its waiting time with each recent attempt to transfer the leadership.
     pub async fn await_no_packets(&self, groups: &[GroupId]) {
-        self.await_none(groups, Duration::from_secs(2), Duration::from_secs(300), |it| it.packets)
+        self.await_none(groups, Duration::from_secs(2), Duration::from_mins(5), |it| it.packets)
             .await;
     }
 

@@ -19,7 +19,7 @@ const SHARE: f64 = 0.4;
 const DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// A departure that takes longer has failed.
-const ENDS_WITHIN: Duration = Duration::from_secs(60);
+const ENDS_WITHIN: Duration = Duration::from_mins(1);
 
 /// How a leader departs.
 #[derive(Copy, Clone)]

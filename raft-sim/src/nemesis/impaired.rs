@@ -37,7 +37,7 @@ const GAP_MAX: Duration = Duration::from_secs(3);
 const WRITE_EACH: Duration = Duration::from_millis(200);
 
 /// A change that takes longer has failed.
-const ENDS_WITHIN: Duration = Duration::from_secs(60);
+const ENDS_WITHIN: Duration = Duration::from_mins(1);
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum Harm {

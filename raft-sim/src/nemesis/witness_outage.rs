@@ -26,7 +26,7 @@ const NAME: &str = "outage beside a witness";
 const SHARE: f64 = 0.7;
 
 /// The time limit of each step.
-const WITHIN: Duration = Duration::from_secs(60);
+const WITHIN: Duration = Duration::from_mins(1);
 
 /// No client uses this register.
 const REGISTER: u8 = 249;

@@ -71,7 +71,7 @@ impl OrderedCallers {
 
     /// Uses one more session after all faults have ended. That session must not fail, if the table has room for it.
     pub(crate) async fn finish(&self) {
-        let minute = Duration::from_secs(60);
+        let minute = Duration::from_mins(1);
         let has_room = |it: &Options| {
             it.sessions_max >= 1000
                 && it.session_bytes_max >= 1 << 20

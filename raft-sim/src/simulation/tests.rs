@@ -66,7 +66,7 @@ fn cluster_works_on_datagrams_without_reports() {
         setup.options.core.limits.kept_entries_max = 0;
         setup.options.snapshot_chunk_bytes = 100;
         // One call in five is lost, and costs at least a second.
-        setup.options.request_timeout = Duration::from_secs(120);
+        setup.options.request_timeout = Duration::from_mins(2);
     };
     for seed in 0..10 {
         let simulation = Simulation::new(seed).nodes(3).machine(Registers::default);

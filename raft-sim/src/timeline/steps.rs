@@ -99,7 +99,7 @@ fn numbers_after(text: &str, word: &str) -> impl Iterator<Item = u64> {
 }
 
 fn name(lane: Option<Site>) -> String {
-    lane.map(|site| site.to_string()).unwrap_or_default()
+    lane.map_or_default(|site| site.to_string())
 }
 
 impl<'r> Selection<'r> {

@@ -8,6 +8,7 @@
 #[path = "released.rs"]
 mod released;
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use std::{env, fs, process, thread};
@@ -133,7 +134,7 @@ fn killed_nodes_lose_and_double_no_command() {
     };
     thread::scope(|scope| {
         scope.spawn(|| block_on(join_all((0..16).map(load))));
-        let _ends_load = test_support::SetOnDrop(&is_over);
+        let _ends_load = DropGuard::new(&is_over, |flag| flag.store(true, Ordering::Relaxed));
         for round in 0..rounds {
             more_commands();
             let status = |id| block_on(client.status(NodeId(id))).ok()?.leader;

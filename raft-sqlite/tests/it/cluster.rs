@@ -1,5 +1,6 @@
 //! Nodes with real files and sockets.
 
+use std::assert_matches;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::process::Command;
@@ -421,5 +422,5 @@ fn digest_finds_a_row_that_no_response_shows() {
     // Node 3 may notice the divergence before it stores the note.
     site.wait_for(&[3], |status| !status.running || site.read(3, COUNT).as_deref() == Some("4"));
     site.add(5..=20);
-    assert!(matches!(site.stop_reason(3), StopReason::Diverged { .. }));
+    assert_matches!(site.stop_reason(3), StopReason::Diverged { .. });
 }

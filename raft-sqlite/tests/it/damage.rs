@@ -1,5 +1,6 @@
 //! A changed byte is harmless, repaired or named. Nothing else makes a node give up its database.
 
+use std::assert_matches;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::{fs, io};
@@ -64,7 +65,7 @@ fn each_changed_byte_of_a_closed_database_is_found() {
         let copy = copy_of(dir.path());
         change_byte(&copy.path().join("state.db"), |_| at);
         let kind = open(&copy).map(drop).map_err(|error| (error.kind(), error.to_string()));
-        assert!(matches!(kind, Err((ErrorKind::InvalidData, _))), "byte {at}: {kind:?}");
+        assert_matches!(kind, Err((ErrorKind::InvalidData, _)), "byte {at}: {kind:?}");
     }
 }
 

@@ -105,7 +105,7 @@ mod many {
         let mut command = Command::new("sh");
         command.args(["-c", &script]).arg(env::current_exe().unwrap()).env(ALONE, "1");
         let output = command.output().unwrap();
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let text = String::from_utf8_lossy_owned([output.stdout, output.stderr].concat());
         println!("{text}");
         assert!(text.contains("groups sleep with") && text.contains("1 passed"));
     }

@@ -61,7 +61,7 @@ fn wait_for_running(test: usize, count: usize) {
     wait_until("the endless queries", || RUNNING[test].load(Ordering::Relaxed) == count);
 }
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 #[test]
 fn endless_subscription_delays_no_command_and_ends_with_its_caller() {

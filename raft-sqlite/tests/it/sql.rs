@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -209,7 +210,7 @@ fn wal_starts_again_although_queries_overlap() {
         }
     };
     let has_started_again = thread::scope(|scope| {
-        let _ends_queries = test_support::SetOnDrop(&is_done);
+        let _ends_queries = DropGuard::new(&is_done, |flag| flag.store(true, Ordering::Relaxed));
         // The durations differ, so that the queries do not end together.
         for millis in [41, 53, 67, 79] {
             scope.spawn(move || keep_querying(millis));

@@ -1,6 +1,7 @@
 //! A migration that fails on the real data does not come into force.
 
 use std::cell::Cell;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
@@ -9,7 +10,7 @@ use raft_rsm::{Begin, Context, Database, NodeId, Raft, StateMachine, block_on};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use test_cluster::{GROUP, Kind, Site};
-use test_support::{SetOnDrop, eventually, wait_until};
+use test_support::{eventually, wait_until};
 
 use crate::cluster::Notes;
 use crate::sql::{CONTEXT, migrations};
@@ -242,7 +243,7 @@ fn writes_go_on_until_a_corrected_migration_is_in_force() {
         wait_until("writes", || added.load(Ordering::Relaxed) >= goal);
     };
     let corrected = thread::scope(|scope| {
-        let _ends_writer = SetOnDrop(&is_over);
+        let _ends_writer = DropGuard::new(&is_over, |flag| flag.store(true, Ordering::Relaxed));
         scope.spawn(|| {
             for id in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
                 site.add(id..=id);

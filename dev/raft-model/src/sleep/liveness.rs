@@ -4,8 +4,8 @@ use raft_core::{NodeId, Role};
 
 use super::{IDS, LINKS, State};
 
-/// Whether the properties must hold now: the run has ended, and no driver round is still delayed. A delayed
-/// driver round can hold up an election, and that must not count as a violation.
+/// Whether the properties must hold now: the run has ended, and no driver pass is still delayed. A delayed
+/// driver pass can hold up an election, and that must not count as a violation.
 pub(super) fn is_due(state: &State) -> bool {
     state.is_at_end() && state.delayed.iter().all(|event| event.link().is_some())
 }

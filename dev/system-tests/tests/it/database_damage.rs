@@ -106,7 +106,7 @@ impl SnapshotView for View {
 
 impl Database<(), u64> for Flawed {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
-        self.flaw.0 = folder.map(|folder| folder.join(FLAW)).unwrap_or_default();
+        self.flaw.0 = folder.map_or_default(|folder| folder.join(FLAW));
         folder.map_or(Ok(()), |_| self.flaw.pass("open")).and_then(|()| self.sum.open(folder))
     }
 

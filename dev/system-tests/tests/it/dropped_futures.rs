@@ -9,7 +9,7 @@ use raft_rsm::{
 use test_cluster::snapshots_of;
 use test_support::{eventually, free_members};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 const PLACES: usize = 8;
 
 /// The machine is ready only for the query `true`.

@@ -1,5 +1,6 @@
 //! Futures that outlive their tokio runtime.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
@@ -53,7 +54,7 @@ fn clients_return_errors_after_their_runtime_has_ended() {
         assert!(!error.may_take_effect() && error.to_string().contains("shut down"), "{error}");
         assert!(block_on(client.session().propose(&1)).is_err());
         let items: Vec<_> = block_on(client.subscribe(&()).collect());
-        assert!(matches!(items[..], [Err(SubscriptionError::Failed { .. })]), "{items:?}");
+        assert_matches!(items[..], [Err(SubscriptionError::Failed { .. })], "{items:?}");
         assert!(block_on(hosts.destroy(GroupId(1))).is_err());
         assert!(block_on(hosts.group::<Counter>(GroupId(1)).query(&())).is_err());
     }

@@ -1,6 +1,7 @@
 //! Starts nodes, hosts and clients with extreme values of their options. Each value must be refused at the
 //! start, or cause a warning, or the cluster must work.
 
+use std::assert_matches;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::LazyLock;
@@ -317,7 +318,7 @@ impl Trial {
 }
 
 fn assert_refused(error: &ServeError) {
-    assert!(matches!(error, ServeError::Start(_)), "{error}");
+    assert_matches!(error, ServeError::Start(_));
 }
 
 /// Waits for `future`, and fails if it hangs.

@@ -499,7 +499,7 @@ fn removed_log_stops_all_replicas_even_in_their_sleep() {
 #[test]
 fn host_with_a_long_election_timeout_runs_groups() {
     let mut site = stopped(1);
-    let long = Duration::from_secs(60);
+    let long = Duration::from_mins(1);
     site.start_host(1, |host| host.options(move |_, options| options.core.election_timeout = long));
     site.create(ONE, &[1]).unwrap();
     assert_eq!(site.add(ONE, 3), 3);

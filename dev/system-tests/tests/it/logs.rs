@@ -210,7 +210,7 @@ fn hosts_do_not_warn_of_a_rolling_restart() {
         site.stop_together(&site.follower_ids());
         wait_until("the end of a contact", || has_line(&["lost the contact"]));
         // Hosts have the real clock, so a stall can make a restart last too long.
-        let is_slow = began_at.elapsed() >= Duration::from_secs(60);
+        let is_slow = began_at.elapsed() >= Duration::from_mins(1);
         assert!(is_slow || warnings().is_empty(), "{:#?}", warnings());
     });
 }

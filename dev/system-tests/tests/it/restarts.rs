@@ -1,6 +1,7 @@
 //! Nodes that start on the wrong data: old copies, copies of running nodes, and survivors beside a
 //! second founding. Also the ordinary starts that must not be taken for these.
 
+use std::assert_matches;
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -111,7 +112,7 @@ fn copy_of_a_running_node_is_refused_and_named() {
     let mut copy = copies(&site, &[a]);
     site.begin(a, Begin::Again);
     let refused = copy.set_list(free_addresses(&ids)).try_begin(a, Begin::Again).unwrap_err();
-    assert!(matches!(refused, ServeError::Copied { .. }), "{refused}");
+    assert_matches!(refused, ServeError::Copied { .. });
     assert!(refused.to_string().contains(site.address(a)), "{refused}");
     let elsewhere = copy.address(a).to_owned();
     wait_for_line(a, &elsewhere);

@@ -15,7 +15,7 @@ raft_rsm::runtime_conformance!(
 
 #[test]
 fn sleep_ends_when_the_clock_is_put_ahead() {
-    let hour = Duration::from_secs(3600);
+    let hour = Duration::from_hours(1);
     let runtime = Ahead::new(Arc::new(ThreadRuntime::new()));
     let mut sleep = runtime.sleep(hour);
     assert!((&mut sleep).now_or_never().is_none());

@@ -16,7 +16,7 @@ fn current_needs_a_runtime() {
 
 #[tokio::test(start_paused = true)]
 async fn paused_clock_of_tokio_stops_the_clock_of_the_runtime() {
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
     let runtime = TokioRuntime::current().expect("a runtime");
     let before = runtime.now();
     for _ in 0..10_000 {

@@ -1,6 +1,7 @@
 //! Tests of `ServeOptions`, which starts a replica with options and a runtime that the caller
 //! chooses.
 
+use std::assert_matches;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier, Mutex};
@@ -40,15 +41,15 @@ fn served_replica_uses_changed_options() {
     };
     let contradiction = options(Begin::Anew).heartbeat_interval(Duration::from_secs(5));
     let refused = serve(contradiction).expect_err("the interval is longer than the timeout");
-    assert!(matches!(refused, ServeError::Start(StartError::Restore(_))), "{refused}");
+    assert_matches!(refused, ServeError::Start(StartError::Restore(_)));
 
     let large = options(Begin::Again).limits(|limits| limits.frame_bytes_max = 1024);
     let refused = serve(large).expect_err("no packet fits into a frame");
-    assert!(matches!(refused, ServeError::Start(StartError::Options(_))), "{refused}");
+    assert_matches!(refused, ServeError::Start(StartError::Options(_)));
 
     // `election_timeout` also raises `write_stall_max`. Otherwise the node would refuse to start
     // with such a long election timeout.
-    let slow = options(Begin::Again).election_timeout(Duration::from_secs(60));
+    let slow = options(Begin::Again).election_timeout(Duration::from_mins(1));
     let raft = serve(slow.options(|options| options.requests_pending_max = 0)).expect("served");
     assert_eq!(block_on(raft.propose(Command::Inc)), Err(ProposeError::Busy));
     block_on(raft.shutdown());
@@ -72,7 +73,7 @@ fn failed_first_start_can_be_repeated() {
     let mut site = stopped();
     let taken = TcpListener::bind(site.address(1)).expect("free");
     let refused = site.try_begin(1, Begin::Anew).expect_err("the port is taken");
-    assert!(matches!(refused, ServeError::Bind(_)), "{refused}");
+    assert_matches!(refused, ServeError::Bind(_));
     drop(taken);
     site.begin(1, Begin::Anew);
 }

@@ -1,5 +1,6 @@
 //! Backups of data directories, and the clusters that are restored from them.
 
+use std::assert_matches;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -121,7 +122,7 @@ impl Folder {
         let found = Inspection::of(&self.at("backup")).map_or_else(Some, |found| found.damage);
         let copied = self.copy("backup", "restored").err();
         for error in [found, copied, recover(&self.at("backup"), 1, TODAY).err()] {
-            assert!(matches!(error, Some(StorageError::Damaged { .. })), "{case}: {error:?}");
+            assert_matches!(error, Some(StorageError::Damaged { .. }), "{case}: {error:?}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Subscriptions on nodes and on clients.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -194,11 +195,11 @@ fn permanent_errors_end_the_stream() {
     let mut cluster = Cluster::start(1, Table::default);
     for stream in all_kinds(&cluster, &Query::Get('a')) {
         let error = last_error(&cluster, stream.after(LogIndex(1000)));
-        assert!(matches!(error, SubscriptionError::Ahead { after: LogIndex(1000), .. }), "{error}");
+        assert_matches!(error, SubscriptionError::Ahead { after: LogIndex(1000), .. });
     }
     for stream in all_kinds(&cluster, &Query::Unreadable { left_out: None }) {
         let error = last_error(&cluster, stream);
-        assert!(matches!(error, SubscriptionError::Failed { .. }), "{error}");
+        assert_matches!(error, SubscriptionError::Failed { .. });
     }
     let node = cluster.node(ONE);
     let mut waiting = node.subscribe(&Query::Even('a'));
@@ -226,7 +227,7 @@ fn subscriptions_continue_after_a_failover() {
     cluster.stop(leader);
     let written = write(&cluster, 'a', 2);
     for stream in &mut streams {
-        assert!(matches!(next(&cluster, stream), (2, index) if index >= written));
+        assert_matches!(next(&cluster, stream), (2, index) if index >= written);
     }
 }
 
@@ -250,7 +251,7 @@ fn cut_off_node_reports_it_and_continues_from_a_snapshot() {
     let [on_node, on_client] = &mut streams;
     assert_eq!(next(&cluster, on_client).0, 1);
     let item = cluster.wait_for("an error", on_node.next());
-    assert!(matches!(item, Some(Err(SubscriptionError::Interrupted { .. }))), "{item:?}");
+    assert_matches!(item, Some(Err(SubscriptionError::Interrupted { .. })));
     cluster.heal();
     assert_eq!(next(&cluster, on_node).0, 1);
 }

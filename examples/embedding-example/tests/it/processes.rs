@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read, Write};
+use std::mem::DropGuard;
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::process::Command;
@@ -94,7 +95,7 @@ impl Load {
     fn during(&self, ports: &[String], work: impl FnOnce()) -> u64 {
         self.must_stop.store(false, Relaxed);
         thread::scope(|scope| {
-            let _stop = test_support::SetOnDrop(&self.must_stop);
+            let _stop = DropGuard::new(&self.must_stop, |flag| flag.store(true, Relaxed));
             (0..3).for_each(|_| drop(scope.spawn(|| self.run_client(ports))));
             work();
         });

@@ -1,5 +1,6 @@
 //! Kills the nodes while a client writes. In the long form, each node holds 1 GB.
 
+use std::mem::DropGuard;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -7,9 +8,7 @@ use std::{fs, thread};
 
 use bytes::Bytes;
 use raft_rsm::{Client, NodeId, Session, block_on};
-use test_support::{
-    ServiceCluster, SetOnDrop, eventually, is_long, seed, short_or_long, wait_until,
-};
+use test_support::{ServiceCluster, eventually, is_long, seed, short_or_long, wait_until};
 
 use crate::Store;
 use crate::table::Change;
@@ -131,7 +130,7 @@ fn nodes_lose_no_write_and_need_little_memory() {
 
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _end = SetOnDrop(&is_over);
+        let _end = DropGuard::new(&is_over, |flag| flag.store(true, Ordering::Relaxed));
         scope.spawn(|| {
             while !is_over.load(Ordering::Relaxed) {
                 writer.write(1);

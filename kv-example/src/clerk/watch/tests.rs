@@ -1,6 +1,7 @@
 //! Watches on nodes that have forgotten events, lag behind or are unreachable. The virtual clock
 //! advances only during calls and sleeps.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -221,7 +222,7 @@ fn watch_continues_after_client_error() {
     let stage = Arc::new(stage.up_from(1, Duration::from_secs(20)));
     let mut watch = stage.watch(1);
     let (first, second) = block_on(async { (watch.next_batch().await, watch.next_batch().await) });
-    assert!(matches!(first, Err(WatchError::Client(_))), "{first:?}");
+    assert_matches!(first, Err(WatchError::Client(_)));
     assert_eq!(revisions(&second.unwrap()), [1, 2, 3, 4, 5]);
 }
 
@@ -239,7 +240,7 @@ fn watch_recovers_lost_answer_and_polls_rarely_when_idle() {
 
     let begun = stage.now();
     let before = stage.state().questions;
-    while stage.now() - begun < Duration::from_secs(60) {
+    while stage.now() - begun < Duration::from_mins(1) {
         assert!(block_on(watch.next_batch()).unwrap().is_empty());
     }
     let asked = stage.state().questions - before;

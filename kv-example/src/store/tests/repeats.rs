@@ -1,5 +1,7 @@
 //! Tests of conditions that distinguish two values with the same version, before version 3.
 
+use std::assert_matches;
+
 use raft_rsm::testing::while_in_force;
 
 use super::*;
@@ -16,7 +18,7 @@ fn put_if(store: &mut Store, index: u64, version: Version) -> Response {
 
 fn delete_at(store: &mut Store, index: u64) {
     let command = Command::Delete { key: "k".to_owned(), version: None };
-    assert!(matches!(apply(store, &context(index, 0), command), Response::Deleted { .. }));
+    assert_matches!(apply(store, &context(index, 0), command), Response::Deleted { .. });
 }
 
 #[test]

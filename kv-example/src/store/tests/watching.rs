@@ -1,5 +1,7 @@
 //! A watch gets every event exactly once.
 
+use std::assert_matches;
+
 use super::*;
 
 fn from(revision: u64) -> Cursor {
@@ -75,9 +77,9 @@ fn history_keeps_last_revision_beyond_size_limit() {
     };
     write_at(&mut store, 2, (0..20).map(put).collect());
     assert_eq!(events(&store, "", from(2)).0.len(), 20);
-    assert!(matches!(changes(&store, "", from(1)), Changes::Compacted { .. }));
+    assert_matches!(changes(&store, "", from(1)), Changes::Compacted { .. });
     put_at(&mut store, 3, "a");
-    assert!(matches!(changes(&store, "", from(2)), Changes::Compacted { .. }));
+    assert_matches!(changes(&store, "", from(2)), Changes::Compacted { .. });
     assert_eq!(events(&store, "", from(3)).0, told(&[("a", 3)]));
 }
 
@@ -151,7 +153,7 @@ fn history_forgets_whole_revisions() {
     let (told, _) = events(&store, "", Cursor::from(oldest));
     assert_eq!(told.first(), Some(&("a".to_owned(), oldest.0)));
     assert_eq!(told.len() as u64, 2 * (20 - oldest.0 + 1));
-    assert!(matches!(changes(&store, "", from(oldest.0 - 1)), Changes::Compacted { .. }));
+    assert_matches!(changes(&store, "", from(oldest.0 - 1)), Changes::Compacted { .. });
     // The history discards whole revisions until it takes at most 2,000 bytes. Each revision takes
     // `of_moment` bytes, so the final size is within `of_moment` bytes of the limit.
     let of_moment = 2 * (128 + 1);
@@ -251,7 +253,7 @@ fn snapshot_has_limited_number_of_deletions() {
     assert!((8_000_000..8_400_000).contains(&image.len()), "{}", image.len());
     let restored = restored(&image).unwrap();
     assert_eq!(events(&restored, "", from(201)), (vec![], from(201)));
-    assert!(matches!(changes(&restored, "other", from(1)), Changes::Compacted { .. }));
+    assert_matches!(changes(&restored, "other", from(1)), Changes::Compacted { .. });
     assert_eq!(events(&restored, "other", from(100)), (vec![], from(201)));
 }
 
@@ -315,7 +317,7 @@ fn recovery_ends_earlier_watches_also_after_snapshot() {
     ends_watches_until(&restored(&image_of(&store)).unwrap(), 1000);
     put_at(&mut store, 1001, "a");
     let store = restored(&image_of(&store)).unwrap();
-    assert!(matches!(changes(&store, "idle", from(900)), Changes::Compacted { .. }));
+    assert_matches!(changes(&store, "idle", from(900)), Changes::Compacted { .. });
     assert_eq!(events(&store, "idle", from(1001)).0, []);
 }
 

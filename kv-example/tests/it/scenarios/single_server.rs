@@ -1,5 +1,7 @@
 //! The guarantees of a store on one machine, tested on a cluster of one node.
 
+use std::assert_matches;
+
 use kv_example::store::Version;
 use raft_sim::network::Conditions;
 
@@ -32,7 +34,7 @@ fn kv_single_server_lost_replies() {
         let mut maybes = 0;
         for round in 0..ROUNDS {
             let mut put = client.put("k", "first", Version(round)).await;
-            assert!(matches!(put, Put::Done(_) | Put::Maybe), "{put:?}");
+            assert_matches!(put, Put::Done(_) | Put::Maybe);
             while put == Put::Maybe {
                 maybes += 1;
                 put = client.put("k", "again", Version(round)).await;

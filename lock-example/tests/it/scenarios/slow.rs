@@ -1,5 +1,6 @@
 //! Tests of both locks on a store whose answers take longer than a client waits at first.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use kv_example::clerk::Clerk;
@@ -36,9 +37,9 @@ fn fenced_lock_on_slow_store_is_held_with_one_lease() {
         let guard =
             first.fenced().try_acquire("l", 10 * SECOND, 60 * SECOND).await.unwrap().unwrap();
         let info = first.clerk.client().query(&Query::NodeInfo).await.unwrap();
-        assert!(matches!(&info, Answer::NodeInfo(info) if info.usage.leases == 1), "{info:?}");
+        assert_matches!(&info, Answer::NodeInfo(info) if info.usage.leases == 1);
         let waited = second.fenced().acquire("l", 10 * SECOND, 60 * SECOND).await;
-        assert!(matches!(waited, Err(fenced::AcquireError::TimedOut)), "{waited:?}");
+        assert_matches!(waited, Err(fenced::AcquireError::TimedOut));
         assert!(guard.is_held());
     });
 }
@@ -48,7 +49,7 @@ fn timeout_of_acquire_includes_the_round_trips() {
     play(1, |harness| async move {
         let [client, _] = clients_with_delay(&harness, 20 * MS).await;
         let waited = client.fenced().acquire("f", 10 * SECOND, MS).await;
-        assert!(matches!(waited, Err(fenced::AcquireError::NoAnswer)), "{waited:?}");
+        assert_matches!(waited, Err(fenced::AcquireError::NoAnswer));
         client.versioned().acquire(MS).await.unwrap_err();
     });
 }
@@ -58,7 +59,7 @@ fn fenced_lock_survives_a_slow_first_request() {
     play(1, |harness| async move {
         let [first, _] = slow_clients(&harness).await;
         let tried = first.fenced().try_acquire("l", 7 * SECOND, 60 * SECOND).await;
-        assert!(matches!(tried, Ok(Some(_))), "{tried:?}");
+        assert_matches!(tried, Ok(Some(_)));
     });
 }
 
@@ -69,7 +70,7 @@ fn versioned_lock_on_slow_store_reports_its_holder() {
         first.versioned().acquire(60 * SECOND).await.unwrap();
         for seconds in 20..23 {
             let waited = second.versioned().acquire(seconds * SECOND).await;
-            assert!(matches!(waited, Err(versioned::AcquireError::Taken)), "{waited:?}");
+            assert_matches!(waited, Err(versioned::AcquireError::Taken));
         }
     });
 }
@@ -83,7 +84,7 @@ fn try_acquire_reports_no_answer_if_own_lease_expires() {
         // The shorter lease ends before the client joins the queue, and the longer one afterwards.
         for ttl in [2 * SECOND, 3 * SECOND] {
             let tried = client.fenced().try_acquire("l", ttl, 60 * SECOND).await;
-            assert!(matches!(tried, Err(fenced::AcquireError::NoAnswer)), "{tried:?}");
+            assert_matches!(tried, Err(fenced::AcquireError::NoAnswer));
             harness.sleep(10 * SECOND).await;
         }
     });

@@ -1,6 +1,8 @@
 //! A failed task goes to another worker. The worker that failed gets it again only if no other
 //! worker is busy, or after a long time.
 
+use std::assert_matches;
+
 use super::stragglers::straggling;
 use super::*;
 
@@ -183,7 +185,7 @@ fn job_that_always_fails_does_not_fail_another_job() {
         table.wait(SECOND);
         table.work(ANN, &anns[1..], vec![], 0);
     }
-    assert!(matches!(table.state(bad), JobState::Failed(_)));
+    assert_matches!(table.state(bad), JobState::Failed(_));
     assert_eq!(table.state(good), JobState::Unfinished);
 }
 
@@ -237,7 +239,7 @@ fn repeated_failures_of_one_worker_fail_no_job() {
     // the job.
     table.work(BOB, &[], vec![Report::GaveBack(bobs[0])], 0);
     table.work(ANN, &[], failed(anns[0]), 0);
-    assert!(matches!(table.state(job), JobState::Failed(_)), "{:?}", table.state(job));
+    assert_matches!(table.state(job), JobState::Failed(_), "{:?}", table.state(job));
 }
 
 #[test]

@@ -42,7 +42,7 @@ struct Staged {
 const KEYS: usize = 10;
 
 /// The maximum time that a call waits for the test to release it. After this time, the call fails.
-const TIME_LIMIT: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_mins(2);
 const LOOK_EACH: Duration = Duration::from_millis(10);
 /// The maximum duration of a pause that the argument `crashes` causes.
 const HANG_MILLISECONDS_MAX: u64 = 3_000;
@@ -52,7 +52,7 @@ pub(super) fn kind() -> Kind {
     let stage = Argument { name: "stage", about: "the folder of marks", required: true };
     let crashes = Argument { name: "crashes", about: "calls crash and hang", required: false };
     Kind::new("staged", about, |arguments| {
-        let stage = arguments.get("stage").map(PathBuf::from).unwrap_or_default();
+        let stage = arguments.get("stage").map_or_default(PathBuf::from);
         Ok(Staged { stage, crashes: arguments.get("crashes").cloned() })
     })
     .with_argument(stage)

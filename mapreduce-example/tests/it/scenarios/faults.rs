@@ -1,5 +1,6 @@
 //! Tests of faults that a job must survive, and of faults that must fail it.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -149,7 +150,7 @@ fn only_lost_map_task_runs_again() {
         let verdict = harness.expect(id).await;
         assert_eq!(harness.store.lost(), 1);
         let again: Vec<_> = verdict.finished.iter().filter(|(_, times)| **times > 1).collect();
-        assert!(matches!(again[..], [((_, TaskId::Map(_)), 2)]), "{again:?}");
+        assert_matches!(again[..], [((_, TaskId::Map(_)), 2)], "{again:?}");
         assert_eq!(harness.view(id).await.failures, []);
     });
 }

@@ -1,6 +1,8 @@
 //! Tests the answers of a follower, and how a leader reacts to them. Neither the follower nor the
 //! leader may send a message that is not needed.
 
+use std::assert_matches;
+
 use raft_core::{Input, LogIndex, Message, NodeId, Options, Replication, SnapshotOutcome};
 
 use crate::harness::*;
@@ -39,7 +41,7 @@ fn follower_conflicting_with_compaction_point_gets_snapshot() {
         let mut leader = leader_after_a_compaction();
         leader.receive(2, rejected(5, hint));
         assert_eq!(leader.snapshots.len(), 1, "hint {hint}");
-        assert!(matches!(leader.sent_to(2)[..], [Message::Heartbeat { .. }]), "hint {hint}");
+        assert_matches!(leader.sent_to(2)[..], [Message::Heartbeat { .. }], "hint {hint}");
     }
 }
 

@@ -1,6 +1,8 @@
 //! Membership changes: which changes a node refuses, and which outcome it reports for a change that
 //! it has started.
 
+use std::assert_matches;
+
 use raft_core::{
     ChangeError, ChangeFailed, Configuration, Effects, Input, Member, Node, NodeId, Options,
     RestoreError, Role,
@@ -79,7 +81,7 @@ fn invalid_targets_are_refused() {
     for target in invalid_envelopes {
         let mut leader = Replica::leader_in("1 2 3");
         let refused = assert_refused(&mut leader, &target);
-        assert!(matches!(refused, ChangeError::Invalid(_)), "{refused} of {target:?}");
+        assert_matches!(refused, ChangeError::Invalid(_), "{refused} of {target:?}");
         assert_eq!(leader.in_force(), "1 2 3");
     }
     // A configuration may have up to 128 members.
@@ -253,10 +255,7 @@ fn failed_change_names_the_voter_that_has_not_caught_up() {
     leader.persist_all();
     leader.tick(60_000);
     let outcome = leader.changes.pop();
-    assert!(
-        matches!(outcome, Some(Err(ChangeFailed::NotCaughtUp { id: NodeId(5), .. }))),
-        "{outcome:?}"
-    );
+    assert_matches!(outcome, Some(Err(ChangeFailed::NotCaughtUp { id: NodeId(5), .. })));
 }
 
 fn leader_without_check_quorum(configuration: Configuration) -> Replica {
@@ -280,7 +279,7 @@ fn change_fails_at_its_deadline() {
         leader.tick(deadline_ms - 100);
         assert_eq!(leader.changes, []);
         leader.tick(100);
-        assert!(matches!(leader.changes[..], [Err(_)]), "{:?}", leader.changes);
+        assert_matches!(leader.changes[..], [Err(_)], "{:?}", leader.changes);
     }
 }
 

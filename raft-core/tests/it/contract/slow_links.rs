@@ -1,5 +1,7 @@
 //! The leader adapts the entries in flight to the link. Entry 1 is the leader's empty entry.
 
+use std::assert_matches;
+
 use raft_core::{Entry, Input, LogIndex, Message, NodeId};
 
 use crate::harness::*;
@@ -78,7 +80,7 @@ fn window_starts_anew_on_a_new_connection() {
 #[test]
 fn two_long_entries_are_in_flight_after_a_heartbeat() {
     let leader = leader_with_entries(5, 100 * KIB);
-    assert!(matches!(leader.sent_to(2)[0], Message::Heartbeat { round: Some(_), .. }));
+    assert_matches!(leader.sent_to(2)[0], Message::Heartbeat { round: Some(_), .. });
     assert_eq!((leader.sent_to(2).len(), leader.appends_to(2)), (3, vec![vec![2], vec![3]]));
 }
 

@@ -1,5 +1,7 @@
 //! diss. §4.1 to §4.3: safety of membership changes, availability, and arbitrary changes by joint consensus.
 
+use std::assert_matches;
+
 use raft_core::{ChangeError, ChangeFailed, Message, NodeId, Options, Replication, Role};
 
 use crate::harness::*;
@@ -52,7 +54,7 @@ fn refused_second_change_names_the_current_configuration() {
     // began is in progress.
     let mut next = Replica::candidate_in("1 2 <1 <2 <3");
     next.receive(2, GRANTED);
-    assert!(matches!(next.change("1"), Err(ChangeError::InProgress { .. })));
+    assert_matches!(next.change("1"), Err(ChangeError::InProgress { .. }));
     leader.acknowledge(&[2]);
     leader.acknowledge(&[2]);
     assert_eq!(leader.outcomes(), [Ok("1 2".to_owned())]);

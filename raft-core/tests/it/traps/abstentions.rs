@@ -1,5 +1,7 @@
 //! Single steps of a node that abstains, and of its leader. `readmission.rs` has whole clusters.
 
+use std::assert_matches;
+
 use raft_core::{LogIndex, Message, ReadOutcome, Replication, Role, Term};
 
 use crate::harness::*;
@@ -50,7 +52,7 @@ fn readmitted_node_abstains_only_for_a_later_exclusion() {
     node.receive(2, notice(EXCLUDED, 3));
     assert_eq!(node.sent_to(2), []);
     node.receive(2, notice(EXCLUDED, 4));
-    assert!(matches!(node.sent_to(2)[..], [Message::ReadIndex { .. }]));
+    assert_matches!(node.sent_to(2)[..], [Message::ReadIndex { .. }]);
 }
 
 /// The abstaining majority may have elected another leader, and forgotten it.

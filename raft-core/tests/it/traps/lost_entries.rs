@@ -69,7 +69,7 @@ fn damaged_node_votes_although_its_log_names_its_former_self() {
     restored.configurations.push((LogIndex(1), with_own(7)));
     let mut node = Node::new(Options::new(NodeId(1)), restored).unwrap();
     node.set_lost(id(2, 3));
-    node.step(Input::Tick(Duration::from_secs(60)));
+    node.step(Input::Tick(Duration::from_mins(1)));
     let from = NodeId(2);
     let to = NodeId(1);
     let incarnation = Incarnation(0);

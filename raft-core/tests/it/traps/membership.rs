@@ -1,5 +1,7 @@
 //! Membership changes and their consequences.
 
+use std::assert_matches;
+
 use raft_core::{
     ChangeError, Configuration, Incarnation, Input, Member, Message, Node, NodeId, Options,
     Payload, RestoreError, Restored, Role, SnapshotMeta, TransferError,
@@ -105,7 +107,7 @@ fn removed_member_gets_no_entry_after_its_removal() {
         let leader = &cluster.at(1).disk.entries.clone();
         let left = &cluster.at(4).disk.entries;
         assert_eq!(left[..], leader[..left.len()]);
-        assert!(matches!(left.last().unwrap().payload, Payload::Configuration(_)), "{left:?}");
+        assert_matches!(left.last().unwrap().payload, Payload::Configuration(_), "{left:?}");
         assert!(cluster.at(4).node.configuration_is_committed());
     }
 }
@@ -137,9 +139,9 @@ fn voter_that_missed_its_removal_does_not_disrupt() {
 fn every_change_returns_an_error_or_has_an_outcome() {
     let mut leader = Replica::leader_in("1 2 3");
     leader.change("1 2").unwrap();
-    assert!(matches!(leader.change("2 3"), Err(ChangeError::InProgress { .. })));
+    assert_matches!(leader.change("2 3"), Err(ChangeError::InProgress { .. }));
     leader.receive_in(2, 2, heartbeat(0, 1));
-    assert!(matches!(leader.change("1"), Err(ChangeError::NotLeader { .. })));
+    assert_matches!(leader.change("1"), Err(ChangeError::NotLeader { .. }));
     assert_eq!(leader.outcomes().len(), 1, "only the started change has an outcome");
 }
 
@@ -321,7 +323,7 @@ fn change_that_leaves_the_old_voters_no_quorum_is_refused() {
     };
     for forgetful in [[(1, 0), (2, 7), (3, 7)], [(1, 7), (2, 0), (3, 0)]] {
         let refused = leader.change_to(&target(forgetful));
-        assert!(matches!(refused, Err(ChangeError::Invalid(_))), "{refused:?}");
+        assert_matches!(refused, Err(ChangeError::Invalid(_)));
         assert_eq!((leader.in_force().as_str(), leader.node.last()), ("1 2 3", id(1, 1)));
     }
     leader.change_to(&target([(1, 0), (2, 0), (3, 7)])).unwrap();
@@ -335,8 +337,9 @@ fn naming_heard_incarnations_needs_no_joint_configuration() {
     leader.elect();
     let target = configuration("1 2 3");
     let refused = leader.change_to(&target);
-    assert!(
-        matches!(refused, Err(ChangeError::Invalid(_))),
+    assert_matches!(
+        refused,
+        Err(ChangeError::Invalid(_)),
         "the leader has not heard the other nodes: {refused:?}"
     );
     leader.acknowledge(&[2]);

@@ -1,5 +1,7 @@
 //! Snapshots and restarts.
 
+use std::assert_matches;
+
 use raft_core::{
     Input, LogIndex, Message, Node, NodeId, Options, Replication, RestoreError, SnapshotOutcome,
     Term,
@@ -162,7 +164,7 @@ fn inconsistent_disk_is_a_restore_error() {
     let mut restored = disk.restored();
     restored.start = snapshot(id(1, 1), &voters(3));
     let error = Node::new(Options::new(NodeId(1)), restored).unwrap_err();
-    assert!(matches!(error, RestoreError::TermsMismatch { .. }), "{error}");
+    assert_matches!(error, RestoreError::TermsMismatch { .. });
 }
 
 /// A leader that has lost its connection to node 3 and has compacted the entries that node 3 lacks.

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::VecDeque;
 
 use async_trait::async_trait;
@@ -114,7 +115,7 @@ impl Connector for Node {
 fn session() -> (Session<Counter>, Arc<Node>) {
     let node = Arc::new(Node::default());
     let options = ClientOptions {
-        deadline: Duration::from_secs(60),
+        deadline: Duration::from_mins(1),
         backoff_min: Duration::from_micros(1),
         backoff_max: Duration::from_micros(1),
         ..ClientOptions::default()
@@ -159,7 +160,7 @@ fn retry_after_session_expired_returns_maybe() {
     for lost in [Fate::AnswerLostAllExpired, Fate::RequestLost] {
         fates(&node, &[lost, Fate::AllExpired]);
         let error = propose(&session, 20).unwrap_err();
-        assert!(matches!(error, ClientError::Maybe { .. }), "{error}");
+        assert_matches!(error, ClientError::Maybe { .. });
         // The expired session does not block the next command, which opens a new one.
         propose(&session, 30).unwrap();
     }
@@ -232,7 +233,7 @@ fn full(session: &Session<Counter>) -> (SessionId, Vec<InFlight<'_>>) {
 type Began<'s> = Result<Option<(InFlight<'s>, SessionRequest)>, ClientError>;
 
 fn begin(session: &Session<Counter>, id: SessionId) -> BoxFuture<'_, Began<'_>> {
-    let ends_at = session.commands.router.runtime.now() + Duration::from_secs(60);
+    let ends_at = session.commands.router.runtime.now() + Duration::from_mins(1);
     session.commands.begin(id, ends_at).boxed()
 }
 

@@ -1,5 +1,6 @@
 //! Clients whose types differ from those of the nodes.
 
+use std::assert_matches;
 use std::io;
 use std::marker::PhantomData;
 
@@ -81,7 +82,7 @@ fn refusals<C: Value, R: Value, Q: Value, A: Value>(
     client: &Client<Typed<C, R, Q, A>>,
 ) -> [bool; 8] {
     let is_refusal = |error: Option<ClientError>| {
-        error.inspect(|it| assert!(matches!(it, ClientError::Refused { .. }), "{it}")).is_some()
+        error.inspect(|it| assert_matches!(it, ClientError::Refused { .. })).is_some()
     };
     let command = &C::default();
     let query = &Q::default();
@@ -100,7 +101,7 @@ fn refusals<C: Value, R: Value, Q: Value, A: Value>(
 
 fn client_for<M: StateMachine>(cluster: &TestCluster<impl StateMachine>) -> Client<M> {
     let runtime = Arc::new(crate::runtime::ThreadRuntime::new());
-    let patience = Duration::from_secs(60);
+    let patience = Duration::from_mins(1);
     let options =
         ClientOptions { deadline: patience, call_timeout: patience, ..Default::default() };
     Client::new(cluster.network().connector(), runtime, options)
@@ -192,5 +193,5 @@ fn node_that_always_asks_for_another_digest_ends_the_call() {
     });
     let client = Client::<Typed>::new(Arc::new(node), clock(), ClientOptions::default());
     let error = block_on(client.propose(&Move::Deposit)).err();
-    assert!(matches!(error, Some(ClientError::Unavailable { .. })));
+    assert_matches!(error, Some(ClientError::Unavailable { .. }));
 }

@@ -17,7 +17,7 @@ use crate::with_causes;
 const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// How long the client waits for the host to verify and copy the uploaded backup.
-const FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
+const FINISH_WITHIN: Duration = Duration::from_hours(1);
 
 /// A file or a folder in a backup: the components of its path within the backup, and its size in bytes if it
 /// is a file.

@@ -84,8 +84,8 @@ impl Record {
 fn tombstone_extends_the_label_of_earlier_releases() {
     let tombstone = Tombstone { origin: Some(9) };
     assert_eq!(Record::Destroyed(tombstone).encode(), [2, 1, 9]);
-    assert!(matches!(Record::decode(&[2, 1, 9]), Some(Record::Destroyed(it)) if it == tombstone));
-    assert!(matches!(Record::decode(&[2]), Some(Record::Destroyed(Tombstone { origin: None }))));
+    std::assert_matches!(Record::decode(&[2, 1, 9]), Some(Record::Destroyed(it)) if it == tombstone);
+    std::assert_matches!(Record::decode(&[2]), Some(Record::Destroyed(Tombstone { origin: None })));
 }
 
 #[test]
@@ -105,8 +105,6 @@ fn known_voter_extends_the_label_of_earlier_releases() {
     let voter = Some((NodeId(5), Incarnation(6)));
     assert_eq!(label(voter), [label(None), vec![5, 6]].concat());
     for known in [None, voter] {
-        assert!(
-            matches!(Record::decode(&label(known)), Some(Record::Replica(it)) if it.known_voter == known)
-        );
+        std::assert_matches!(Record::decode(&label(known)), Some(Record::Replica(it)) if it.known_voter == known);
     }
 }

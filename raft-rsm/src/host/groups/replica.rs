@@ -9,6 +9,7 @@ mod launch;
 
 use std::any::type_name;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ use crate::replica::raft::AnyRaft;
 use crate::storage::StorageError;
 use crate::storage::backup::OpenSource;
 use crate::storage::fs::FileSystem;
-use crate::sync::{OnDrop, Permits, Watch, Watcher, lock};
+use crate::sync::{Permits, Watch, Watcher, lock};
 use crate::{Identity, Incarnation, Options, Raft, Runtime, StateMachine, Status, StopReason};
 
 /// The components that a host shares among its replicas.
@@ -200,7 +201,7 @@ impl Replica {
         });
         if let Some(make) = parts.machines.get(&*replica.stored.machine) {
             let ending = Arc::clone(&replica);
-            let end = OnDrop(move || ending.reach(|it| it.has_ended = true));
+            let end = DropGuard::new((), move |()| ending.reach(|it| it.has_ended = true));
             let task =
                 launch::start(Arc::clone(make), Arc::clone(parts), Arc::clone(&replica), end);
             parts.lane(group).spawn("replica", task.boxed());

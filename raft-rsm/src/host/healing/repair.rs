@@ -19,10 +19,10 @@ use crate::with_causes;
 
 /// The pause between the first two restarts of a replica. It doubles with each further restart.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_mins(1);
 
 /// How long the host remembers a restart.
-const REMEMBERED_FOR: Duration = Duration::from_secs(10 * 60);
+const REMEMBERED_FOR: Duration = Duration::from_mins(10);
 
 /// The latest restart of a replica.
 #[derive(Copy, Clone)]

@@ -255,7 +255,7 @@ impl Findings {
 
     /// Returns whether a voter on another host could send the data of the local replica again.
     pub(super) fn has_source(&self) -> bool {
-        let commit = self.own.as_ref().map(|own| own.status.commit).unwrap_or_default();
+        let commit = self.own.as_ref().map_or_default(|own| own.status.commit);
         let mut voters =
             self.answers.values().flatten().filter(|it| it.is_voter && it.last.index >= commit);
         self.leader().is_some_and(|leader| voters.any(|it| follows(it, leader)))

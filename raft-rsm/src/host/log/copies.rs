@@ -1,6 +1,7 @@
 //! Exports a replica for a backup, and imports a restored backup as a replica. A group's backup has the same
 //! format as a single node's data directory. All functions block.
 
+use std::mem::DropGuard;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
@@ -22,7 +23,6 @@ use crate::storage::fs::empty_if_missing;
 use crate::storage::log_state::LogState;
 use crate::storage::service_name::SERVICE;
 use crate::storage::{Inspection, SnapshotReader, StateFolder, StorageError};
-use crate::sync::OnDrop;
 use crate::with_causes;
 
 impl Original for ReplicaStorage {
@@ -83,7 +83,9 @@ impl ReplicaStorage {
         let log_bytes = self.with(|group, _| group.log_bytes())?;
         let bytes = image_bytes.saturating_add(database_bytes).saturating_add(log_bytes);
         let of_others = self.log.exporting_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let _reserved = OnDrop(|| _ = self.log.exporting_bytes.fetch_sub(bytes, Ordering::Relaxed));
+        let _reserved = DropGuard::new((), |()| {
+            _ = self.log.exporting_bytes.fetch_sub(bytes, Ordering::Relaxed)
+        });
         let wanted_bytes = bytes.saturating_add(of_others).saturating_add(1);
         if self.log.room_now_for(wanted_bytes) < wanted_bytes {
             let problem = format!(

@@ -66,7 +66,7 @@ impl StoppedLog {
         accepts_loss: bool,
     ) -> Result<Inspection, StorageError> {
         let storage = self.storage(label.id)?;
-        let host_dir = self.log.groups_dir().parent().map(Path::to_owned).unwrap_or_default();
+        let host_dir = self.log.groups_dir().parent().map_or_default(Path::to_owned);
         if std::path::absolute(to).is_ok_and(|to| is_within(&to, &host_dir)) {
             let problem = "it lies inside the directory of the host; choose a place outside";
             return Err(StorageError::refused(to, problem));

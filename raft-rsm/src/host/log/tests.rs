@@ -169,7 +169,7 @@ fn lost_range_is_repaired_and_lost_file_is_refused() {
         }
         let disk = good.copy(0);
         disk.life().remove(&path).unwrap();
-        assert!(matches!(Host::open(&disk), Err(StorageError::Damaged { .. })), "{path:?}");
+        assert_matches!(Host::open(&disk).err(), Some(StorageError::Damaged { .. }), "{path:?}");
     }
     assert!(repairs > 0);
 }
@@ -508,7 +508,7 @@ fn group_cannot_start_while_its_earlier_write_waits() {
     let storage = host.create(GroupId(1));
     assert!(futures::FutureExt::now_or_never(storage.write(write_of(2, b"late"))).is_none());
     drop(storage);
-    assert!(matches!(host.log.storage(GroupId(1)), Err(StorageError::InUse { .. })));
+    assert_matches!(host.log.storage(GroupId(1)).err(), Some(StorageError::InUse { .. }));
     host.log.flush(&mut lock(&host.log.writer), false);
     let entries = host.views().remove(&GroupId(1)).flatten().unwrap().entries;
     assert_eq!(entries[1], Entry::command(EntryId::new(Term(1), LogIndex(2)), &b"late"[..]));

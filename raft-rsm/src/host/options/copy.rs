@@ -45,6 +45,7 @@ pub(crate) async fn refuse_copy(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -69,6 +70,6 @@ mod tests {
             Err("no answer")
         });
         let check = refuse_copy(OWN, [String::new()], Duration::MAX, &original, &*runtime);
-        assert!(matches!(crate::block_on(check), Err(ServeError::Copied { .. })));
+        assert_matches!(crate::block_on(check), Err(ServeError::Copied { .. }));
     }
 }

@@ -39,7 +39,7 @@ const EAGER_ENTRIES: u64 = 1000;
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// The pause after a call of [`crate::Database::scrub`] that has failed for a cause outside of the database.
-const SCRUB_AGAIN: Duration = Duration::from_secs(60);
+const SCRUB_AGAIN: Duration = Duration::from_mins(1);
 
 /// The machine's database, as the node found it at startup.
 #[derive(Default)]

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::mem;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker};
@@ -22,7 +23,7 @@ use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
 use crate::storage::StateFolder;
 use crate::subscription::Position;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::user_types::shape::StateShapes;
 use crate::user_types::state::UnfitState;
 use crate::versions::Rules;
@@ -512,7 +513,8 @@ impl Queue {
         }
         inner.scopes.push((id, scope.clone()));
         drop(inner);
-        let _end = OnDrop(|| lock(&self.inner).scopes.retain(|(other, _)| *other != id));
+        let _end =
+            DropGuard::new((), |()| lock(&self.inner).scopes.retain(|(other, _)| *other != id));
         (scope.enter(query), scope.index())
     }
 

@@ -1,4 +1,5 @@
 use std::any::Any;
+use std::assert_matches;
 use std::io::{self, Read, Write};
 
 use futures::executor::block_on;
@@ -283,7 +284,7 @@ fn database_restores_a_later_snapshot_only_after_the_log() {
 
     queue.resume(LogIndex(8));
     let (applier, _) = queue.take_idle().unwrap();
-    assert!(matches!(reports(&applier)[..], [Report::WaitsForLog(LogIndex(8))]));
+    assert_matches!(reports(&applier)[..], [Report::WaitsForLog(LogIndex(8))]);
     assert_eq!((machine(&applier).value, machine(&applier).restores), (0, 0));
     applier.run(None);
     queue.push(Work::EndWaits);
@@ -299,14 +300,14 @@ fn no_snapshot_is_taken_ahead_of_the_core() {
     // The state now ends at entry 8, but the core has handed out only the entries up to 5.
     carry_out(&mut applier, [SNAPSHOT]);
     let reports = reports(&applier);
-    assert!(matches!(reports.last(), Some(Report::SnapshotSkipped)), "{reports:?}");
+    assert_matches!(reports.last(), Some(Report::SnapshotSkipped), "{reports:?}");
 }
 
 #[test]
 fn gap_between_entries_is_an_error() {
     let mut applier = applier();
     let result = applier.carry_out([apply(2, &[(1, 1)])]);
-    assert!(matches!(result, Err(StopReason::Internal { .. })), "{result:?}");
+    assert_matches!(result, Err(StopReason::Internal { .. }));
     assert!(machine(&applier).times.is_empty());
 }
 

@@ -1,4 +1,4 @@
-//! Phase 3 of a round: decides whether the duties run. A round with the duties is a *review*, and a round
+//! Phase 3 of a pass: decides whether the duties run. A pass with the duties is a *review*, and a pass
 //! without them is a *light step*. Most writes and reads need only light steps.
 //!
 //! Invariant: a pass is a light step only if the duties would do nothing. Suppose that an entry lets the log

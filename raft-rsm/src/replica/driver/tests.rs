@@ -1,5 +1,6 @@
 //! A whole driver in its worker. The test moves the clock, and decides when the applier runs.
 
+use std::assert_matches;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -138,7 +139,7 @@ fn sole_voter_answers_its_last_command_before_it_stops() {
     let published = Arc::clone(&harness.driver().io.handle().published);
     harness.run_blocking_work();
     let _ = harness.worker.poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(last.result(), Some(Ok(_))));
+    assert_matches!(last.result(), Some(Ok(_)));
     assert!(!published.read(|status| status.running));
 }
 
@@ -149,7 +150,7 @@ fn callers_get_the_results_of_the_applier() {
     let mut query = harness.query();
     assert!(proposal.result().is_none() && query.result().is_none());
     harness.run_applier();
-    assert!(matches!((proposal.result(), query.result()), (Some(Ok(_)), Some(Ok(_)))));
+    assert_matches!((proposal.result(), query.result()), (Some(Ok(_)), Some(Ok(_))));
     assert_eq!(harness.driver().callers.pending(), Pending::default());
 }
 

@@ -74,7 +74,7 @@ impl Loaded {
         let had = lost.unwrap_or_default().index.max(log.terms.last().index);
         let own_folder = folder.clone().filter(|_| location == StateLocation::Folder);
         let work = move || {
-            let clusters = folder.as_ref().map(StateFolder::clusters).unwrap_or_default();
+            let clusters = folder.as_ref().map_or_default(StateFolder::clusters);
             let bookmark = match saved {
                 Some(saved) => decode(&saved, own_version),
                 None => {

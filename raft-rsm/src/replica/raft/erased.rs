@@ -2,6 +2,7 @@
 //! again in each program.
 
 use std::any::Any;
+use std::mem::DropGuard;
 use std::sync::{Arc, LazyLock};
 
 use futures::FutureExt;
@@ -11,7 +12,6 @@ use super::Raft;
 use crate::replica::handle::Handle;
 use crate::replica::intake::Completion;
 use crate::replica::machine::{MachineValidator, Validator};
-use crate::sync::OnDrop;
 use crate::{StateMachine, StopReason};
 
 impl<M: StateMachine> Raft<M> {
@@ -51,7 +51,8 @@ impl Raft<()> {
         let intake = Arc::clone(&handle.intake);
         // Dropping `stop` tells the driver to stop. That happens at the end of this method, unless a task
         // must first finish the forwarded commands.
-        let stop = OnDrop(move || intake.complete(Completion::Stop(StopReason::Shutdown)));
+        let stop =
+            DropGuard::new((), move |()| intake.complete(Completion::Stop(StopReason::Shutdown)));
         let must_finish = handle.forwarder.close();
         if must_finish && let Some(runtime) = handle.runtime() {
             let clock = Arc::clone(&runtime);
@@ -105,6 +106,8 @@ impl AnyRaft {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use crate::testing::{Counter, TestCluster};
     use crate::{ProposeError, block_on};
 
@@ -113,7 +116,7 @@ mod tests {
         let cluster = TestCluster::start(1, Counter::default);
         let raft = cluster.node(cluster.wait_for_leader()).erased();
         for result in [block_on(raft.propose(())), block_on(raft.forwarding().propose(()))] {
-            assert!(matches!(result, Err(ProposeError::NotAdmitted { .. })), "{result:?}");
+            assert_matches!(result, Err(ProposeError::NotAdmitted { .. }));
         }
     }
 }

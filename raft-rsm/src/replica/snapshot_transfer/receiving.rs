@@ -46,7 +46,7 @@ const ALIVE_EACH: Duration = Duration::from_secs(1);
 
 /// A transfer is given up if no chunk has arrived for this long. If a link becomes slow, a single
 /// chunk can take many seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const SILENCE_MAX: Duration = Duration::from_mins(1);
 
 /// If no chunk of a transfer has arrived for this long, any other transfer may replace it.
 const STALE_AFTER: Duration = Duration::from_secs(10);

@@ -137,7 +137,7 @@ fn lone_follower(runtime: Arc<dyn Runtime>) -> (Worker, Raft<Counter>) {
 
 #[test]
 fn worker_replaces_a_timer_that_is_behind_the_clock() {
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
     let clock = Arc::new(Inline::default());
     let fires_at = Arc::new(Mutex::new(Duration::ZERO));
     // The timers never fire, like those that stand still during a suspension of the machine.

@@ -68,7 +68,7 @@ impl Asker {
         });
         let poll: Poll = map_of(join_all(answers).await);
         self.voters = self.unlisted_voters(&poll);
-        round
+        poll
     }
 
     async fn ask(&self, id: NodeId, address: &str, founds: bool) -> Answer {

@@ -50,7 +50,7 @@ impl LogReader {
         replay: &mut Replay,
     ) -> LogReader {
         let range = |state: &LogState| (state.start.last.index, state.terms.last().index);
-        let (start, last) = replay.state.as_ref().map(range).unwrap_or_default();
+        let (start, last) = replay.state.as_ref().map_or_default(range);
         let positions = std::mem::take(&mut replay.positions);
         let closed = std::mem::take(&mut replay.closed);
         let padded = std::mem::take(&mut replay.padded);

@@ -187,7 +187,7 @@ impl Replay {
             let mut tail = Tail { last, file, path, torn: false, is_reused: false };
             let read = self.segment(&header, &mut tail);
             if tail.last.end > RECORDS_OFFSET {
-                let last = self.state.as_ref().map(|state| state.terms.last()).unwrap_or_default();
+                let last = self.state.as_ref().map_or_default(|state| state.terms.last());
                 self.files.push(DataFile { path: tail.path.clone(), bytes: tail.last.end, last });
                 if tail.last.padding > 0 {
                     self.padded.insert(number, Arc::clone(&tail.file));

@@ -1,5 +1,6 @@
 //! The checks of the log and the hard state.
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, ScopedJoinHandle};
 
@@ -14,7 +15,6 @@ use super::{
 use crate::Storage;
 use crate::runtime::random::hash;
 use crate::storage::{StorageError, check_write};
-use crate::sync::OnDrop;
 use crate::testing::rules::not_checked;
 
 pub(super) fn a_first_start_has_an_empty_log_and_the_first_configuration(
@@ -171,7 +171,7 @@ pub(super) fn a_write_that_does_not_fit_is_an_error_and_the_last(
         assert!(!matches!(error, StorageError::Stopped), "{error} of {wrong:?}");
         let error = block_on(test.storage().write(append(entries(2, 6, 6))))
             .expect_err("a write succeeds after a refused one");
-        assert!(matches!(error, StorageError::Stopped), "{error} after {wrong:?}");
+        std::assert_matches!(error, StorageError::Stopped, "{error} after {wrong:?}");
         test.crash();
         test.check();
     }
@@ -300,7 +300,7 @@ pub(super) fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
                 || (reads.load(Ordering::Acquire) < READS_MIN && readers.iter().all(go_on))
         };
         // The readers must end even if a write panics.
-        let _done = OnDrop(|| done.store(true, Ordering::Release));
+        let _done = DropGuard::new((), |()| done.store(true, Ordering::Release));
         let mut i = 0;
         while goes_on(i) {
             i += 1;

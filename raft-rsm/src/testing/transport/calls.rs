@@ -74,7 +74,7 @@ pub(super) fn a_request_without_an_answer_fails_at_once_and_may_have_taken_effec
     harness.answer(ONE, Answering::Drop);
     let call = harness.open_call(ONE);
     let error = harness.result("the call", &call).expect_err("the call has an answer");
-    assert!(matches!(error, CallError::MaybeSent { to: ONE, .. }), "{error:?}");
+    std::assert_matches!(error, CallError::MaybeSent { to: ONE, .. });
     harness.answer(ONE, Answering::Echo);
     assert_eq!(harness.call(ONE, "again"), Ok(Bytes::from("1: again")));
 }
@@ -102,7 +102,7 @@ pub(super) fn a_request_under_way_fails_when_the_node_goes_away_and_may_have_tak
     harness.shut_down(ONE);
     let result = harness.result("the call", &call);
     let error = result.expect_err("the call has an answer");
-    assert!(matches!(error, CallError::MaybeSent { to: ONE, .. }), "{error:?}");
+    std::assert_matches!(error, CallError::MaybeSent { to: ONE, .. });
 }
 
 pub(super) fn a_request_to_a_node_that_is_not_there_was_not_sent(network: &dyn Network) {

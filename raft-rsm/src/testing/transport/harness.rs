@@ -197,7 +197,7 @@ impl Harness {
     /// Returns a deadline that passes only after the check has given up. Unlike the patience, a deadline also
     /// runs while the process stands still.
     pub(super) fn long_deadline(&self) -> Duration {
-        self.tasks.patience.saturating_add(Duration::from_secs(3600))
+        self.tasks.patience.saturating_add(Duration::from_hours(1))
     }
 
     pub(super) fn begin(

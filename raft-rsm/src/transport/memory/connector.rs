@@ -1,6 +1,7 @@
 //! The connector for the in-memory network.
 
 use std::fmt;
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use raft_core::NodeId;
 
 use super::{Call, Shared};
 use crate::runtime::within;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::transport::{CallError, Connector, Reply};
 
 /// A client's connector to the nodes of a [`MemoryNetwork`](super::MemoryNetwork).
@@ -60,7 +61,7 @@ impl Connector for MemoryConnector {
             state.calls.insert(id, Call { from: self.from, to, answer });
             (state.draw(), start, id)
         };
-        let _end = OnDrop(|| drop(lock(&shared.state).calls.remove(&id)));
+        let _end = DropGuard::new((), |()| drop(lock(&shared.state).calls.remove(&id)));
         let is_in_reach = lock(&self.reach).as_ref().is_none_or(|nodes| nodes.contains(&to));
         if let Some(arrival) = arrival.filter(|_| is_in_reach)
             && !shared.carry(arrival.after, None, move |net| net.request(to, start, id, request))

@@ -16,6 +16,7 @@ mod waiting;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{self, Poll, Wake, Waker};
@@ -35,7 +36,7 @@ use super::writer::{FrameWriter, KeepAlive};
 use crate::Runtime;
 use crate::codec::refusal::{TOO_LONG, TOO_MANY_CALLS};
 use crate::runtime::within;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::transport::TcpLimits;
 
 /// The duration of the *alarm*, a timer that all calls on a connection share. A timer for each call would
@@ -258,7 +259,7 @@ impl Calls {
     /// Returns a guard that ends all calls when it is dropped. Each of the connection's tasks holds one.
     pub(crate) fn close_on_drop(self: &Arc<Self>) -> impl Send + use<> {
         let calls = Arc::clone(self);
-        OnDrop(move || calls.close("the connection was closed"))
+        DropGuard::new((), move |()| calls.close("the connection was closed"))
     }
 
     /// Queues a request. The caller must poll [`Call::outcome`] at once, because that poll may have to start
@@ -300,7 +301,7 @@ impl Calls {
         // A woken caller may give up without sending a request, and the callers behind it would then go on
         // waiting. So each caller that stops waiting wakes the next one, provided that the connection has
         // room for both callers' requests.
-        let wake_next = OnDrop(move || self.offer_room(1));
+        let wake_next = DropGuard::new((), move |()| self.offer_room(1));
         Some(Box::pin(async move {
             let has_room = woken.await.is_ok();
             drop(wake_next);

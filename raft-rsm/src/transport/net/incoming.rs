@@ -1,6 +1,7 @@
 //! Accepts incoming connections, answers their handshake, and cleans up when they end.
 
 use std::io;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use super::runs::{Connected, NO_RUN_ID, Process, RunId};
 use super::security::{Denial, DenialKind};
 use super::socket::is_disconnection;
 use crate::codec::refusal::NO_DATA;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::transport::{FOREIGN_PEERS_MAX, PortAccess};
 use crate::{ClusterId, Identity, Incarnation, Principal, with_causes};
 
@@ -44,7 +45,9 @@ pub(crate) async fn accept_connections(endpoint: Arc<Endpoint>, listener: Arc<Pa
                 let reader = FrameReader::new(Arc::clone(&connection), context);
                 let serial = lock(&endpoint.accepted).add_handshake(connection, context);
                 let owner = Arc::clone(&endpoint);
-                let slot = OnDrop(move || drop(lock(&owner.accepted).handshakes.remove(&serial)));
+                let slot = DropGuard::new((), move |()| {
+                    drop(lock(&owner.accepted).handshakes.remove(&serial))
+                });
                 context.spawn("net-in", serve(Arc::clone(&endpoint), reader, slot));
             }
             Err(_) if has_ended() => return,

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -26,7 +27,7 @@ use super::security::{Denial, DenialKind};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::Principal;
 use crate::identity::GroupId;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::transport::{Recipient, Reply, Service};
 
 /// The fixed overhead that each answer adds towards the queue's size limit, on top of its own length.
@@ -160,7 +161,7 @@ impl Requests {
         let writer = Arc::clone(self);
         let closer = Arc::clone(self);
         let connection = Arc::clone(&reader.connection);
-        let closing = OnDrop(move || closer.close());
+        let closing = DropGuard::new((), move |()| closer.close());
         self.context.spawn("net-answers", async move {
             writer.write_answers(connection).await;
             drop(closing);

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::mem::DropGuard;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use futures::channel::oneshot;
 use futures::future::{Shared, select};
 
 use crate::Runtime;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 
 /// The maximum number of concurrent lookups. Each one blocks a thread.
 const LOOK_UPS_MAX: usize = 16;
@@ -104,7 +105,8 @@ impl Resolver {
         // dropping `ending` wakes the callers that wait for the look-up.
         let all = Arc::clone(&names);
         let key = address.clone();
-        let end = OnDrop(move || lock(&all).entry(key.clone()).or_default().look_up = None);
+        let end =
+            DropGuard::new((), move |()| lock(&all).entry(key.clone()).or_default().look_up = None);
         let running = (end, ending);
         let work = move || {
             let found = look_up(&address);

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     const NOW: Duration = Duration::from_secs(100);
-    const MINUTE: Duration = Duration::from_secs(60);
+    const MINUTE: Duration = Duration::from_mins(1);
     const INCARNATION: Incarnation = Incarnation(7);
 
     fn listed(address: &str) -> Target {

@@ -1,6 +1,7 @@
 //! Connections to a node's port, on all kinds of sockets: foreign protocols, wrong nodes, hung
 //! peers and slow clients.
 
+use std::assert_matches;
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
@@ -455,12 +456,12 @@ fn client_of_other_cluster_sends_no_request(backend: &Backend) {
     let nodes = cluster_of(&[(ONE, node.address())]);
     let connector = backend.connector(nodes, Some(ClusterId(8)), limits());
     let error = block_on(connector.call(ONE, Bytes::from("x"), LONG)).unwrap_err();
-    assert!(matches!(error, CallError::NotSent { .. }), "{error}");
+    assert_matches!(error, CallError::NotSent { .. });
     assert!(error.to_string().contains("cluster"), "{error}");
     let nodes = cluster_of(&[(TWO, node.address())]);
     let connector = backend.connector(nodes, Some(CLUSTER), limits());
     let error = block_on(connector.call(TWO, Bytes::from("x"), LONG)).unwrap_err();
-    assert!(matches!(error, CallError::NotSent { .. }), "{error}");
+    assert_matches!(error, CallError::NotSent { .. });
     assert_eq!(node.counters().requests, 0);
 }
 
@@ -478,7 +479,7 @@ fn request_expired_during_dial_is_not_sent(backend: &Backend) {
     let connector = backend.connector(nodes, None, limits());
     let call = connector.call(ONE, Bytes::from("x"), Duration::from_millis(20));
     let error = block_on(call).unwrap_err();
-    assert!(matches!(error, CallError::NotSent { .. }), "{error}");
+    assert_matches!(error, CallError::NotSent { .. });
 }
 
 fn client_gives_up_hung_node(backend: &Backend) {
@@ -487,7 +488,7 @@ fn client_gives_up_hung_node(backend: &Backend) {
     let limits = TcpLimits { silence_max: Duration::from_secs(4), ..limits() };
     let connector = backend.connector(cluster_of(&[(ONE, hung.address())]), None, limits);
     let error = block_on(connector.call(ONE, Bytes::from("x"), LONG * 2)).unwrap_err();
-    assert!(matches!(error, CallError::MaybeSent { .. }), "{error}");
+    assert_matches!(error, CallError::MaybeSent { .. });
     assert!(!error.to_string().contains("deadline"), "{error}");
 }
 
@@ -499,7 +500,7 @@ fn dialler_refuses_connection_to_wrong_node(backend: &Backend) {
     for (id, cluster) in [(ONE, None), (ONE, Some(CLUSTER)), (TWO, Some(ClusterId(8)))] {
         let connector = backend.connector(at(id), cluster, limits());
         let error = block_on(connector.call(id, Bytes::from("x"), LONG)).unwrap_err();
-        assert!(matches!(error, CallError::NotSent { .. }), "{error}");
+        assert_matches!(error, CallError::NotSent { .. });
         assert!(error.to_string().contains("is node 2 of cluster"), "{error}");
     }
     let three = NodeId(3);

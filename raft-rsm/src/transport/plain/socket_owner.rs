@@ -131,6 +131,7 @@ fn has_ids_for_all_users() -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::{Shutdown, TcpListener, TcpStream};
 
     use super::*;
@@ -147,7 +148,7 @@ mod tests {
             let (_accepted, peer) = port.accept().unwrap();
             client.shutdown(Shutdown::Write).unwrap();
             let owner = of_peer(local, peer).unwrap();
-            assert!(matches!(owner, Owner::User(user) if user == own), "{address}: {owner:?}");
+            assert_matches!(owner, Owner::User(user) if user == own, "{address}: {owner:?}");
             drop(client);
             // A child process of another test may hold a copy of the socket for a moment.
             let error = test_support::eventually("the close", || of_peer(local, peer).err());
@@ -160,7 +161,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let local = "127.0.0.1:1".parse().unwrap();
         for peer in [listener.local_addr().unwrap(), "127.0.0.1:2".parse().unwrap()] {
-            assert!(matches!(of_peer(local, peer), Ok(Owner::Unknown(_))), "{peer}");
+            assert_matches!(of_peer(local, peer), Ok(Owner::Unknown(_)), "{peer}");
         }
     }
 }

@@ -221,6 +221,8 @@ impl ServerCertVerifier for AnyServer {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rustls::ServerConfig;
 
     use super::super::Tls;
@@ -248,7 +250,7 @@ mod tests {
             .with_no_client_auth();
         let stranger = Arc::new(stranger);
         let refused = handshake(&stranger, tls.server_config());
-        assert!(matches!(refused, Err(Error::NoCertificatesPresented)), "{refused:?}");
+        assert_matches!(refused, Err(Error::NoCertificatesPresented));
         handshake(&current.client, tls.server_config()).unwrap();
         handshake(&stranger, tls.server_config_for_anyone(Vec::new())).unwrap();
     }

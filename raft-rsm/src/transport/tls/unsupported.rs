@@ -70,7 +70,7 @@ fn name_of(id: &[u8]) -> String {
 /// Describes the keys with this algorithm identifier, such as "a key on the curve P-521".
 pub(super) fn kind_of_key(algorithm: &[u8]) -> String {
     let mut parts = values(algorithm);
-    match (parts.next().map(|id| id.content).unwrap_or_default(), parts.next()) {
+    match (parts.next().map_or_default(|id| id.content), parts.next()) {
         (EC_KEY, Some(curve)) if curve.tag == SEQUENCE => {
             "a key with explicit curve parameters instead of a named curve".to_owned()
         }

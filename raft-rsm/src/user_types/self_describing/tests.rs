@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Debug;
 use std::net::IpAddr;
@@ -127,10 +128,10 @@ fn limits_of_a_request_apply_across_its_wrappers() {
     let lists =
         |count| postcard::to_allocvec(&vec![SelfDescribing(vec![(); 1000]); count]).unwrap();
     assert!(as_request::<Large>(&lists(2)).is_ok());
-    assert!(matches!(
+    assert_matches!(
         as_request::<Large>(&lists(20)),
         Err(PayloadError::Exceeded(Exceeded::Memory(_)))
-    ));
+    );
     assert!(from_bytes_in::<Large>(1, &lists(20)).is_ok(), "a stored value has no limit");
 }
 
@@ -141,7 +142,7 @@ fn deep_items_count_with_the_copies_that_serde_makes() {
     };
     assert!(as_request::<SelfDescribing<Value>>(&nested(3)).is_ok());
     let error = as_request::<SelfDescribing<Value>>(&nested(120)).map(drop).unwrap_err();
-    assert!(matches!(error, PayloadError::Exceeded(Exceeded::Memory(_))), "{error}");
+    assert_matches!(error, PayloadError::Exceeded(Exceeded::Memory(_)));
 }
 
 #[test]

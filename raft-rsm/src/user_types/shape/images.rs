@@ -6,6 +6,7 @@
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
+use std::mem::DropGuard;
 use std::thread::LocalKey;
 
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,6 @@ use super::graph::{Kind, Shape};
 use super::layout::{Form, Steps};
 use super::skipped;
 use super::trace::Traceable;
-use crate::sync::OnDrop;
 use crate::versions;
 
 /// An image with more sections has unknown shapes.
@@ -83,7 +83,7 @@ pub(super) fn scoped<S: Default, T>(
     work: impl FnOnce() -> T,
 ) -> (T, S) {
     let mut outer = variable.replace(Some(value));
-    let _restore = OnDrop(move || variable.set(outer.take()));
+    let _restore = DropGuard::new((), move |()| variable.set(outer.take()));
     let result = work();
     (result, variable.take().unwrap_or_default())
 }

@@ -60,8 +60,8 @@ impl fmt::Display for Place<'_> {
         if self.owner.is_empty() {
             return f.write_str("value");
         }
-        let variant = self.variant.map(|it| format!("::{}", it.name())).unwrap_or_default();
-        let field = self.field.map(|it| format!(".{}", it.name())).unwrap_or_default();
+        let variant = self.variant.map_or_default(|it| format!("::{}", it.name()));
+        let field = self.field.map_or_default(|it| format!(".{}", it.name()));
         write!(f, "`{}{variant}{field}`", self.owner)
     }
 }

@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 
 use super::images::scoped;
 use super::layout::Place;
 use crate::quoted::Quoted;
-use crate::sync::OnDrop;
 
 const KEYS_MAX: usize = 256;
 const LISTED_KEYS_MAX: usize = 8;
@@ -40,7 +40,9 @@ impl DroppedFields {
     pub(crate) fn watch() -> impl Drop {
         let is_outermost = SKIPPED.with_borrow(Option::is_none);
         SKIPPED.with_borrow_mut(|keys| _ = keys.get_or_insert_default());
-        OnDrop(move || SKIPPED.with_borrow_mut(|keys| drop(keys.take_if(|_| is_outermost))))
+        DropGuard::new((), move |()| {
+            SKIPPED.with_borrow_mut(|keys| drop(keys.take_if(|_| is_outermost)))
+        })
     }
 
     /// Returns the [loss](DroppedFields::loss) since the call of [`DroppedFields::watch`].

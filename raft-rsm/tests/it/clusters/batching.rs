@@ -20,7 +20,7 @@ on_each_runtime! {
     only_machine_that_never_blocks_runs_inline
 }
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn long_delays(options: &mut Options) {
     options.batch_delay_max = HOUR;

@@ -1,5 +1,6 @@
 //! The client finds the leader, and reports `Maybe` only if a command may have taken effect.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -95,7 +96,7 @@ fn client_without_a_leader_fails_at_its_deadline(runtime: On) {
         let error = cluster.as_time_flies(client.propose(&Command::Dec)).unwrap_err();
         (!error.may_take_effect()).then_some(error)
     });
-    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+    assert_matches!(error, ClientError::Unavailable { .. });
     assert!(cluster.as_time_flies(client.query(&())).is_err());
     for (id, disk) in disks {
         cluster.restart(id, disk);
@@ -109,7 +110,7 @@ fn client_reports_maybe_after_a_lost_answer(runtime: On) {
     let cluster = MemoryCluster::new(3, runtime);
     let (client, _) = lossy(&cluster, 1, Duration::from_secs(30));
     let error = cluster.block_on(client.propose(&Command::Inc)).unwrap_err();
-    assert!(matches!(error, ClientError::Maybe { .. }), "{error}");
+    assert_matches!(error, ClientError::Maybe { .. });
     assert!(error.may_take_effect());
     assert_eq!(cluster.block_on(client.query(&())), Ok(1));
 }
@@ -139,7 +140,7 @@ fn a_client_sees_the_status_of_each_node(runtime: On) {
     let victim = cluster.others(leader)[0];
     let _disk = cluster.crash(victim);
     let error = cluster.block_on(client.status(victim)).unwrap_err();
-    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+    assert_matches!(error, ClientError::Unavailable { .. });
 }
 
 fn replica_refuses_malformed_requests(runtime: On) {
@@ -251,7 +252,7 @@ fn client_receives_refusals_of_operator_requests(runtime: On) {
         cluster.block_on(client.change_membership(&change, patience)).unwrap_err()
     };
     let nobody = change(MembershipChange::To(Configuration::default()));
-    assert!(matches!(nobody, ClientError::Membership(MembershipError::Invalid { .. })));
+    assert_matches!(nobody, ClientError::Membership(MembershipError::Invalid { .. }));
     assert!(!nobody.may_take_effect());
     let absent = change(MembershipChange::AddVoter(Member::new(NodeId(4), "")));
     let ClientError::Membership(MembershipError::NotCaughtUp { id, .. }) = absent else {
@@ -267,5 +268,5 @@ fn client_receives_refusals_of_operator_requests(runtime: On) {
     assert_eq!(transfer(follower), ClientError::Transfer(gone));
     let _disk = cluster.crash(follower);
     let error = cluster.block_on(cluster.client().snapshot(follower, patience)).unwrap_err();
-    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+    assert_matches!(error, ClientError::Unavailable { .. });
 }

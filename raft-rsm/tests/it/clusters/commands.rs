@@ -1,5 +1,6 @@
 //! Commands and queries in a cluster without faults.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -71,7 +72,7 @@ fn command_that_cannot_be_deserialized_is_refused(runtime: On) {
     let raft = cluster.raft(cluster.leader());
     let unreadable = Command::Unreadable { left_out: None };
     let error = cluster.block_on(raft.propose(unreadable)).unwrap_err();
-    assert!(matches!(error, ProposeError::Serialize { .. }), "{error}");
+    assert_matches!(error, ProposeError::Serialize { .. });
     assert!(!error.may_take_effect());
     assert_eq!(cluster.block_on(raft.propose(Command::Inc)), Ok(1));
 }
@@ -142,7 +143,7 @@ fn log_time_continues_after_a_leader_change(runtime: On) {
     cluster.block_on(raft.propose(Command::Inc)).expect("applied");
     let (_, before) = *cluster.seen(leader).contexts.last().expect("two commands");
     assert!(before >= Duration::from_millis(50), "the leader's clock runs: {before:?}");
-    assert!(before < Duration::from_secs(60), "and it is not a date: {before:?}");
+    assert!(before < Duration::from_mins(1), "and it is not a date: {before:?}");
 
     let disk = cluster.crash(leader);
     let next = cluster.leader();

@@ -38,7 +38,7 @@ on_each_runtime! {
 /// clocks ahead, so they do not wait for the long election timeout.
 fn waits_for_the_next_leader(options: &mut Options) {
     options.core.election_timeout = Duration::from_secs(2);
-    options.request_timeout = Duration::from_secs(60);
+    options.request_timeout = Duration::from_mins(1);
 }
 
 /// TiDB 2.1.7: a command was reported as failed, but could still take effect. Here the old leader
@@ -149,7 +149,7 @@ fn uncommitted_proposal_ends_at_the_request_timeout(runtime: On) {
 fn proposal_ends_early_if_no_leader_is_found(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, |options| {
         // This timeout is longer than the test, so it cannot end the wait.
-        options.request_timeout = Duration::from_secs(3600);
+        options.request_timeout = Duration::from_hours(1);
     });
     let leader = cluster.leader();
     cluster.network.isolate(leader);
@@ -176,7 +176,7 @@ fn slow_machine_does_not_delay_commits_or_heartbeats(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, |options| {
         options.core.heartbeat_interval = Duration::from_millis(20);
         // This timeout is longer than the test, so the leader keeps its leadership.
-        options.apply_stall_max = Duration::from_secs(3600);
+        options.apply_stall_max = Duration::from_hours(1);
     });
     let leader = cluster.leader();
     let term = cluster.status(leader).term;
@@ -275,7 +275,7 @@ fn stopped_replica_refuses_requests_and_keeps_its_reason(runtime: On) {
 fn status_shows_no_leader_during_a_long_shutdown(runtime: On) {
     let cluster = MemoryCluster::with(1, runtime, |options| {
         // This timeout is longer than the test, so the shutdown cannot end before the write.
-        options.shutdown_timeout = Duration::from_secs(3600);
+        options.shutdown_timeout = Duration::from_hours(1);
         // The only voter stays until its caller has an answer.
         options.request_timeout = Duration::from_secs(1);
     });

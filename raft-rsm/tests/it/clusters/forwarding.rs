@@ -1,5 +1,6 @@
 //! Commands that a follower passes to its leader. `tls/forwarding.rs` tests the roles.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -63,7 +64,7 @@ fn each_node_accepts_all_kinds_of_proposals(runtime: On) {
             assert_eq!(node.propose_once(b"a", Command::Dec).await, Err(ProposeError::NameTaken));
             assert_eq!(node.propose_in_session(request, Command::Inc).await, Ok(2));
             let unreadable = node.propose(Command::Unreadable { left_out: None }).await;
-            assert!(matches!(unreadable, Err(ProposeError::Serialize { .. })), "{unreadable:?}");
+            assert_matches!(unreadable, Err(ProposeError::Serialize { .. }));
         });
     }
     let follower = cluster.raft(cluster.others(cluster.leader())[0]);
@@ -71,7 +72,7 @@ fn each_node_accepts_all_kinds_of_proposals(runtime: On) {
     let late = cluster.block_on(follower.forwarding().propose_in_session(request, Command::Inc));
     assert_eq!(late, Err(ProposeError::SessionExpired));
     let refused = cluster.block_on(follower.propose(Command::Inc));
-    assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
+    assert_matches!(refused, Err(ProposeError::NotLeader { .. }));
     cluster.all_show(5);
 }
 
@@ -90,14 +91,14 @@ fn command_without_a_leader_ends_without_effect(runtime: On) {
     let follower = cluster.others(cluster.leader())[0];
     cluster.network.isolate(follower);
     let refused = cluster.as_time_flies(cluster.raft(follower).forwarding().propose(Command::Inc));
-    assert!(matches!(refused, Err(ProposeError::NotLeader { .. })), "{refused:?}");
+    assert_matches!(refused, Err(ProposeError::NotLeader { .. }));
     cluster.network.heal();
     assert_eq!(cluster.block_on(cluster.client().query(&())), Ok(0));
 }
 
 fn named_command_leaves_a_leader_that_was_replaced(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, |options| {
-        options.request_timeout = Duration::from_secs(300);
+        options.request_timeout = Duration::from_mins(5);
     });
     let old = cluster.leader();
     let others = cluster.others(old);
@@ -222,8 +223,8 @@ impl Pair {
             faults,
         });
         let mut options = Options::new(id);
-        options.core.election_timeout = Duration::from_secs(60);
-        options.core.write_stall_max = Duration::from_secs(60);
+        options.core.election_timeout = Duration::from_mins(1);
+        options.core.write_stall_max = Duration::from_mins(1);
         options.core.heartbeat_interval = Duration::from_millis(1);
         change(&mut options);
         let learner = cluster.block_on(Raft::start_with_connector(
@@ -335,13 +336,13 @@ fn waiting_commands_have_limits_and_end_at_shutdown(runtime: On) {
         options.requests_pending_bytes_max = 100;
         options.core.limits.command_bytes_max = 1000;
         // These limits must not expire while the clock is put ahead.
-        options.request_timeout = Duration::from_secs(3600);
-        options.shutdown_timeout = Duration::from_secs(3600);
+        options.request_timeout = Duration::from_hours(1);
+        options.shutdown_timeout = Duration::from_hours(1);
     });
     let node = pair.with(&[Fault::Hangs; 3]);
     let at_once = |command| node.propose(command).now_or_never();
     let too_large = at_once(Command::Pad(vec![0; 1000].into()));
-    assert!(matches!(too_large, Some(Err(ProposeError::TooLarge { .. }))), "{too_large:?}");
+    assert_matches!(too_large, Some(Err(ProposeError::TooLarge { .. })));
     assert_eq!(at_once(Command::Inc), None, "a dropped command frees its place");
     let mut waiting = [(); 2].map(|()| node.propose(Command::Inc).boxed());
     assert_eq!((&mut waiting[0]).now_or_never(), None);
@@ -358,7 +359,7 @@ fn waiting_commands_have_limits_and_end_at_shutdown(runtime: On) {
 fn session_applies_each_command_once_across_leaders(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, |options| {
         options.core.election_timeout = Duration::from_secs(5);
-        options.request_timeout = Duration::from_secs(300);
+        options.request_timeout = Duration::from_mins(5);
     });
     let sessions = [1, 2, 3].map(|id| cluster.raft(NodeId(id)).forwarding().session());
     for done in [0, 300, 600] {
@@ -378,8 +379,8 @@ fn session_applies_each_command_once_across_leaders(runtime: On) {
 fn pair_with_session(runtime: On) -> (Pair, Session<Counter>) {
     let pair = Pair::new(runtime, |options| {
         // These limits must not expire while the clock is put ahead.
-        options.request_timeout = Duration::from_secs(3600);
-        options.shutdown_timeout = Duration::from_secs(3600);
+        options.request_timeout = Duration::from_hours(1);
+        options.shutdown_timeout = Duration::from_hours(1);
     });
     let session = pair.learner.forwarding().session();
     assert_eq!(pair.cluster.block_on(session.propose(&Command::Inc)), Ok(1));
@@ -405,7 +406,7 @@ fn expired_session_reopens_only_for_a_new_command(runtime: On) {
     let (pair, session) = pair_with_session(runtime);
     pair.inject(&[Fault::ClosesSession]);
     let repeated = pair.cluster.block_on(session.propose(&Command::Inc));
-    assert!(matches!(repeated, Err(ClientError::Maybe { .. })), "{repeated:?}");
+    assert_matches!(repeated, Err(ClientError::Maybe { .. }));
     assert_eq!(pair.cluster.block_on(session.propose(&Command::Inc)), Ok(3));
 }
 
@@ -416,7 +417,7 @@ fn session_without_a_leader_ends_without_effect(runtime: On) {
     assert_eq!(cluster.block_on(session.propose(&Command::Inc)), Ok(1));
     cluster.network.isolate(follower);
     let refused = cluster.as_time_flies(session.propose(&Command::Inc));
-    assert!(matches!(refused, Err(ClientError::Unavailable { .. })), "{refused:?}");
+    assert_matches!(refused, Err(ClientError::Unavailable { .. }));
     cluster.network.heal();
     assert_eq!(cluster.block_on(cluster.client().query(&())), Ok(1));
 }
@@ -436,7 +437,7 @@ fn session_ends_at_once_when_its_node_stops(runtime: On) {
     });
     assert_eq!(pair.cluster.block_on(commands.pop().unwrap()), stopped, "it was never sent");
     for sent in pair.cluster.block_on(join_all(commands)) {
-        assert!(matches!(sent, Err(ClientError::Maybe { .. })), "{sent:?}");
+        assert_matches!(sent, Err(ClientError::Maybe { .. }));
     }
     for session in [&session, &pair.learner.forwarding().session()] {
         assert_eq!(pair.cluster.block_on(session.propose(&Command::Inc)), stopped);
@@ -457,7 +458,7 @@ fn client_of_a_session_reads_and_forwards(runtime: On) {
         pair.inject(&[Fault::LosesAnswer]);
         assert!(client.propose(&Command::Inc).await.unwrap_err().may_take_effect());
         let too_large = session.propose(&Command::Pad(vec![0; 20 << 20].into())).await;
-        assert!(matches!(too_large, Err(ClientError::TooLarge { .. })), "{too_large:?}");
+        assert_matches!(too_large, Err(ClientError::TooLarge { .. }));
     });
     assert_eq!(pair.count(), 3);
 }

@@ -1,6 +1,7 @@
 //! A slow or hung component delays only the requests that need it. Limits and deadlines bound the
 //! delay.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -35,7 +36,7 @@ fn leader_with_a_hung_disk_is_replaced(runtime: On) {
         options.request_timeout = Duration::from_secs(3);
         // The limit for stalled writes is longer than the test, so it does not make the leader step
         // down.
-        options.core.write_stall_max = Duration::from_secs(3600);
+        options.core.write_stall_max = Duration::from_hours(1);
     });
     let old = cluster.leader();
     assert_eq!(cluster.block_on(cluster.raft(old).propose(Command::Inc)), Ok(1));
@@ -111,7 +112,7 @@ fn operations_over_the_byte_limit_are_refused(runtime: On) {
     let mut asked = FuturesUnordered::from_iter(asked.map(Box::pin));
     for _ in 0..19 {
         let refused = cluster.block_on(asked.next()).expect("there are more");
-        assert!(matches!(refused, Err(MembershipError::Busy | MembershipError::InProgress { .. })));
+        assert_matches!(refused, Err(MembershipError::Busy | MembershipError::InProgress { .. }));
     }
 }
 
@@ -138,7 +139,7 @@ fn snapshot_request_ends_at_its_timeout(runtime: On) {
 fn proposals_over_the_uncommitted_limit_are_refused(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, |options| {
         options.core.limits.uncommitted_entries_max = 5;
-        options.request_timeout = Duration::from_secs(60);
+        options.request_timeout = Duration::from_mins(1);
     });
     let leader = cluster.leader();
     for replica in cluster.replicas.values() {

@@ -1,5 +1,6 @@
 //! Changes of membership: nodes join and leave, and the callers get correct answers.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -304,7 +305,7 @@ fn membership_change_ends_at_its_deadline(runtime: On) {
     // The change is still in progress after its caller has received the timeout, so a second change
     // is refused.
     let again = cluster.block_on(raft.change_membership(MembershipChange::Remove(leader)));
-    assert!(matches!(again, Err(MembershipError::InProgress { .. })), "{again:?}");
+    assert_matches!(again, Err(MembershipError::InProgress { .. }));
 }
 
 fn node_that_restarts_while_joining_becomes_a_voter(runtime: On) {
@@ -425,7 +426,7 @@ fn invalid_membership_changes_are_refused(runtime: On) {
     let error = cluster.block_on(cluster.raft(follower).change_membership(leaves())).unwrap_err();
     assert_eq!(error, MembershipError::NotLeader { leader: Some(leader) });
     let nobody = MembershipChange::To(Configuration::default());
-    assert!(matches!(change(&cluster, nobody), Err(MembershipError::Invalid { .. })));
+    assert_matches!(change(&cluster, nobody), Err(MembershipError::Invalid { .. }));
     // If the requested configuration is already in force, the change succeeds at once.
     let configuration = cluster.status(leader).configuration;
     assert_eq!(change(&cluster, MembershipChange::To(configuration.clone())), Ok(configuration));

@@ -89,7 +89,7 @@ fn isolated_follower_answers_no_linearizable_query(runtime: On) {
 fn pending_queries_fail_when_the_leader_steps_down(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, |options| {
         // This timeout is longer than the test, so it cannot end the queries.
-        options.request_timeout = Duration::from_secs(60);
+        options.request_timeout = Duration::from_mins(1);
     });
     let old = cluster.leader();
     cluster.network.isolate(old);
@@ -104,7 +104,7 @@ fn pending_queries_fail_when_the_leader_steps_down(runtime: On) {
 
 fn pending_follower_queries_end_after_a_leader_crash(runtime: On) {
     let mut cluster = MemoryCluster::with(3, runtime, |options| {
-        options.request_timeout = Duration::from_secs(60);
+        options.request_timeout = Duration::from_mins(1);
     });
     let leader = cluster.leader();
     let [follower, other] = cluster.others(leader)[..] else { panic!("three nodes") };

@@ -104,7 +104,7 @@ fn clock_drift_causes_no_election() {
     raft_with(3, 0..10, set_up, |harness| async move {
         let leader = harness.one_leader().await;
         let term = harness.one_term();
-        harness.sleep(Duration::from_secs(60)).await;
+        harness.sleep(Duration::from_mins(1)).await;
         harness.commit_at_once(3).await;
         assert_eq!((harness.one_leader().await, harness.one_term()), (leader, term));
     });

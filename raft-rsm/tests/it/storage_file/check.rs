@@ -1,6 +1,7 @@
 //! An operator removes or replaces files. A running node notices this, and a start either succeeds
 //! or names a remedy that works.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -166,7 +167,7 @@ fn check_notices_overwritten_log_after_further_writes() {
             // A write that packs the overwritten segment finds the damage before the check does.
             let written =
                 (11..11 + more).try_for_each(|index| block_on(node.storage.write(append(index))));
-            assert!(matches!(written, Ok(()) | Err(StorageError::Damaged { .. })), "{written:?}");
+            assert_matches!(written, Ok(()) | Err(StorageError::Damaged { .. }));
             assert!(node.check().is_err(), "{more} more writes, cut: {is_cut}");
         }
     }
@@ -213,7 +214,7 @@ fn idle_node_stops_when_its_directory_is_deleted() {
             assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty);
         }
         let reason = raft.stopped().await;
-        assert!(matches!(reason, StopReason::Storage { .. }), "{reason}");
+        assert_matches!(reason, StopReason::Storage { .. });
         assert!(raft.propose(Command::Inc).await.is_err() && !raft.status().running);
     });
 }

@@ -37,5 +37,5 @@ async fn stream_with_unacknowledged_data_is_closed() {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(Duration::from_secs(60), closed).await.expect("the stream is closed");
+    timeout(Duration::from_mins(1), closed).await.expect("the stream is closed");
 }

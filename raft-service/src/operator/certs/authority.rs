@@ -24,7 +24,7 @@ const STATE_BYTES_MAX: u64 = 256 << 20;
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(20 * 365 * 86_400);
 /// A certificate becomes valid this long before its creation, so that machines whose clocks are
 /// behind accept it.
-const BACKDATED: Duration = Duration::from_secs(3600);
+const BACKDATED: Duration = Duration::from_hours(1);
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Authority {

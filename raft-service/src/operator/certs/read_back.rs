@@ -35,7 +35,7 @@ fn certificate_with_a_byte_order_mark_works() {
     let out = tempfile::tempdir().unwrap();
     let mut authority = super::Authority::new("c".to_owned()).unwrap();
     authority.enrol(out.path(), "read", "read", [].into()).unwrap();
-    authority.write(out.path(), std::time::Duration::from_secs(86_400), false).unwrap();
+    authority.write(out.path(), std::time::Duration::from_hours(24), false).unwrap();
     let path = out.path().join("read/tls.crt");
     std::fs::write(&path, format!("\u{feff}{}", std::fs::read_to_string(&path).unwrap())).unwrap();
     assert_eq!(verify(&out.path().join("read")), Ok(()));

@@ -21,7 +21,7 @@ const BAR_EACH: Duration = Duration::from_millis(250);
 const LINE_EACH: Duration = Duration::from_secs(5);
 
 /// The shortest time between two warnings that the node does not catch up.
-const WARN_EACH: Duration = Duration::from_secs(60);
+const WARN_EACH: Duration = Duration::from_mins(1);
 
 /// An update of the progress waits at most this long for the status of a node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,12 +1,13 @@
 //! Runs the loop of `docs/upgrades.md`, with the default interval of the comparison that stops a node.
 
+use std::mem::DropGuard;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use raft_rsm::block_on;
-use test_support::{Process, SetOnDrop, short_or_long};
+use test_support::{Process, short_or_long};
 
 use super::Supervisor;
 
@@ -80,7 +81,7 @@ fn loop_halts_at_the_first_differing_node_of_a_busy_cluster() {
                     thread::sleep(Duration::from_millis(10));
                 }
             });
-            let _stop = SetOnDrop(&is_over);
+            let _stop = DropGuard::new(&is_over, |flag| flag.store(true, Ordering::Relaxed));
             halts_and_goes_back(&mut cluster);
         });
     }

@@ -65,8 +65,7 @@ fn node_that_is_cut_off_ends_and_refuses_streams() {
 
 #[test]
 fn removed_node_ends_its_streams() {
-    let never =
-        |replica: &mut raft_rsm::Options| replica.request_timeout = Duration::from_secs(3600);
+    let never = |replica: &mut raft_rsm::Options| replica.request_timeout = Duration::from_hours(1);
     let service = Service::start_with(3, Routes::new, never, |_| ());
     let leader = service.cluster.wait_for_leader();
     let mut stream = subscribe(&service.at(leader));

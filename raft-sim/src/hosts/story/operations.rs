@@ -24,7 +24,7 @@ const FIRST_COMMAND: u64 = 200 << 32;
 /// The new id under which the operator restores a group that has lost its majority.
 const REPLACEMENT: GroupId = GroupId(4);
 
-pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const HEALS_WITHIN: Duration = Duration::from_mins(1);
 
 /// A fault that affects the drained host during a drain.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Story<'_> {
     /// group has no leader.
     pub(super) fn voters(&self, id: GroupId) -> Vec<NodeId> {
         let newest = self.world.watch.statuses(id).into_values().max_by_key(|status| status.last);
-        let members = newest.map(|status| status.configuration).unwrap_or_default();
+        let members = newest.map_or_default(|status| status.configuration);
         members.voters().iter().map(|voter| voter.id).collect()
     }
 

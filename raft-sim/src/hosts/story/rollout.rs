@@ -81,7 +81,7 @@ impl Story<'_> {
             None => statuses.values().any(|it| it.outvoted == [host]) && world.check().is_err(),
         };
         let problem = || format!("the changed machine is not kept out{}", world.describe(EDITED));
-        is_safe.then_some(()).ok_or_else(problem)
+        is_safe.ok_or_else(problem)
     }
 
     fn is_back(&self) -> Result<(), String> {
@@ -90,6 +90,6 @@ impl Story<'_> {
         let agreeing =
             statuses.values().filter(|it| it.outvoted.is_empty() && it.diverged.is_none());
         let problem = || format!("the previous machine does not return{}", world.describe(EDITED));
-        (agreeing.count() == 3).then_some(()).ok_or_else(problem)
+        (agreeing.count() == 3).ok_or_else(problem)
     }
 }

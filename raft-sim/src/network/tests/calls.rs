@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use raft_rsm::transport::CallError::{MaybeSent, NotSent};
 
 use super::*;
@@ -188,7 +190,7 @@ fn shutdown_answers_open_calls_and_refuses_new_ones() {
     let new = harness.call(ONE, "y", SECOND);
     harness.run();
     assert_eq!(ended(&open).1, Ok(answer_of(ONE, b"x")));
-    assert!(matches!(ended(&new).1, Err(NotSent { .. })));
+    assert_matches!(ended(&new).1, Err(NotSent { .. }));
 }
 
 #[test]
@@ -255,7 +257,7 @@ fn call_to_killed_or_unknown_node_is_refused_soon() {
     for node in [ONE, NodeId(9)] {
         let begun = harness.executor.now();
         let (at, answer) = harness.called(node, "x");
-        assert!(matches!(answer, Err(NotSent { to, .. }) if to == node), "{answer:?}");
+        assert_matches!(answer, Err(NotSent { to, .. }) if to == node);
         assert!(at - begun < ROUND_TRIP);
     }
     assert_eq!(harness.outcomes(), [CallOutcome::Refused; 2]);

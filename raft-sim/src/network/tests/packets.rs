@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use raft_rsm::raft_core::{AppendOutcome, Configuration, Entry, SnapshotMeta};
 use raft_rsm::transport::{SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
@@ -185,7 +187,7 @@ fn transport_receives_nothing_before_its_start() {
     let _transport = harness.network.transport(TWO, process);
     harness.send(ONE, TWO, 1);
     let (_, answer) = harness.called(TWO, "x");
-    assert!(matches!(answer, Err(CallError::NotSent { .. })), "{answer:?}");
+    assert_matches!(answer, Err(CallError::NotSent { .. }));
     assert!(harness.numbers(TWO).is_empty());
 }
 
@@ -281,7 +283,7 @@ fn number_of_packets_in_flight_is_limited() {
     assert_eq!(harness.network.in_flight(), IN_FLIGHT_MAX);
     let call = harness.call(TWO, "x", SECOND);
     harness.run();
-    assert!(matches!(ended(&call), (Duration::ZERO, Err(CallError::NotSent { .. }))));
+    assert_matches!(ended(&call), (Duration::ZERO, Err(CallError::NotSent { .. })));
     assert_eq!(harness.numbers(TWO).len(), IN_FLIGHT_MAX);
     assert_eq!(harness.network.counters(ONE).lost, 10);
     assert_eq!(harness.losses(), ["too much is on its way"; 11]);

@@ -18,7 +18,7 @@ use crate::runtime::WALL_ORIGIN;
 use crate::simulation::story::catch_up;
 
 /// After this time, the value that has accepted a change has expired.
-pub(super) const VALUE_EXPIRES: Duration = Duration::from_secs(26 * 60 * 60);
+pub(super) const VALUE_EXPIRES: Duration = Duration::from_hours(26);
 
 impl Story {
     /// Gives all full `voters` but at least one a wrong program, and then takes it back. `voter_count` includes a

@@ -1,5 +1,7 @@
 //! Operations and probes that succeed only with evidence.
 
+use std::assert_matches;
+
 use futures::future::join;
 use raft_rsm::host::GroupError;
 use raft_sim::event::Crash;
@@ -43,7 +45,7 @@ fn drain_with_a_refused_group_reuses_no_host() {
         // Host 1 could take a voter of the first group, but the second group needs two new hosts.
         for _ in 0..2 {
             let drained = client.drain(&[TWO, world.ids[4]]).await;
-            assert!(matches!(drained, Err(GroupError::Refused(_))));
+            assert_matches!(drained, Err(GroupError::Refused(_)));
             let status = world.host(ONE).unwrap().status();
             assert_eq!((status.replicas, status.details.is_drained), (0, true));
         }
@@ -85,7 +87,7 @@ fn drained_host_gets_no_needed_voter_until_place_names_it() {
         client.drain(&[ONE]).await.unwrap();
         world.crash(ONE, Crash::PowerLost);
         world.start(ONE);
-        assert!(matches!(client.drain(&[TWO]).await, Err(GroupError::Refused(_))));
+        assert_matches!(client.drain(&[TWO]).await, Err(GroupError::Refused(_)));
         client.place(groups[0], &[ONE]).await.unwrap();
         client.drain(&[TWO]).await.unwrap();
     });

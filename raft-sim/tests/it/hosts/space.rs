@@ -32,7 +32,7 @@ async fn fill(world: &World, groups: &[GroupId]) {
 }
 
 async fn await_room(world: &World) {
-    let has_room = || (room_bytes(world, ONE) > 0).then_some(()).ok_or("no room".to_owned());
+    let has_room = || (room_bytes(world, ONE) > 0).ok_or("no room".to_owned());
     world.until(20 * SECOND, has_room).await;
 }
 
@@ -100,7 +100,7 @@ fn leaders_of_one_host_share_its_room() {
 /// the host's next periodic measurement.
 async fn fill_briefly(world: &World, host: NodeId) -> HostClient {
     world.disks[&host].set_capacity_bytes(Some(0));
-    let is_full = || (room_bytes(world, host) == 0).then_some(()).ok_or("not full".to_owned());
+    let is_full = || (room_bytes(world, host) == 0).ok_or("not full".to_owned());
     world.until(SECOND, is_full).await;
     world.disks[&host].set_full(false);
     world.client_of(&world.ids, 0, SECOND / 5)

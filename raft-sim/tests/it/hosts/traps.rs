@@ -1,5 +1,6 @@
 //! Situations in which other systems with many groups have failed.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -250,11 +251,7 @@ fn slow_start_of_many_replicas_delays_no_beat() {
         });
         world.disks[&ONE].set_speed(Speed { latency: SECOND..SECOND, factor: 1 });
         world.start(ONE);
-        let take = || {
-            (std::mem::take(&mut *beats.lock().unwrap()) > 0)
-                .then_some(())
-                .ok_or("no beat".to_owned())
-        };
+        let take = || (std::mem::take(&mut *beats.lock().unwrap()) > 0).ok_or("no beat".to_owned());
         world.until(5 * SECOND, take).await;
         let began = world.now();
         while world.host(ONE).is_none() {
@@ -322,7 +319,7 @@ fn returning_replica_of_a_destroyed_group_is_deleted() {
     with_groups(3, 2, async |world, groups| {
         for (id, restarts) in groups.iter().zip([false, true]) {
             world.isolate(ONE);
-            assert!(matches!(world.client(0).destroy(*id).await, Err(GroupError::Unavailable(..))));
+            assert_matches!(world.client(0).destroy(*id).await, Err(GroupError::Unavailable(..)));
             world.assert_only_on(*id, &[ONE]);
             if restarts {
                 world.ids.iter().for_each(|host| world.crash(*host, Crash::PowerLost));

@@ -1,5 +1,6 @@
 //! Hosts, backups and clients meet a program with a moved variant.
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -98,7 +99,7 @@ fn client_of_a_group_refuses_a_moved_variant() {
     let site = ledgers(Kind::Hosts, &[1], First, 0);
     let client = site.host_client.group::<Moved>(GROUP);
     let result = block_on(client.propose(&(1, moved::Phase::Paying)));
-    assert!(matches!(result, Err(ClientError::Refused { .. })), "{result:?}");
+    assert_matches!(result, Err(ClientError::Refused { .. }));
     assert_eq!(block_on(client.query(&())), Ok(1));
 }
 
@@ -139,8 +140,5 @@ fn restored_node_refuses_a_moved_variant_in_the_snapshot() {
     let node = block_on(node.serve_options(1).serve(changed)).unwrap();
     eventually("the stop", || (!node.status().running).then_some(()));
     let reason = block_on(node.stopped());
-    assert!(
-        matches!(&reason, StopReason::Unreadable { problem } if problem.contains(MOVED)),
-        "{reason}"
-    );
+    assert_matches!(&reason, StopReason::Unreadable { problem } if problem.contains(MOVED));
 }

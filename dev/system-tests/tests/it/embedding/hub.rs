@@ -25,7 +25,7 @@ use super::sum::address;
 use crate::fakes::FnConnector;
 
 const PACKET_BYTES_MAX: usize = 1 << 20;
-const FOREVER: Duration = Duration::from_secs(3600);
+const FOREVER: Duration = Duration::from_hours(1);
 
 #[derive(Copy, Clone, Debug, PartialEq)]
 pub(crate) enum Fault {

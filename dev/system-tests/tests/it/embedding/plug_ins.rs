@@ -159,7 +159,7 @@ fn join_without_a_cluster_id_needs_identify() {
     let plug_in = |_, options: ServeOptions| options.own_transport(Hub::new(Fault::LacksIdentify));
     let mut site = stopped(members(3), plug_in);
     let refused = site.try_begin(1, Begin::Join);
-    assert!(matches!(refused, Err(ServeError::Unsupported { feature: "join", .. })));
+    assert_matches!(refused, Err(ServeError::Unsupported { feature: "join", .. }));
 }
 
 #[test]

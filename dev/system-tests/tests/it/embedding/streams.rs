@@ -57,7 +57,7 @@ fn dial_that_hangs_or_panics_delays_no_other_peer() {
     for id in 1..=3 {
         let options = site.begin_options(id, Begin::Anew);
         // The test would fail before the hanging dial is given up.
-        let options = options.limits(|limits| limits.handshake_timeout = Duration::from_secs(3600));
+        let options = options.limits(|limits| limits.handshake_timeout = Duration::from_hours(1));
         site.serve(id, options).unwrap();
     }
     (1..=3).for_each(|id| site.add_at(id));

@@ -1,5 +1,6 @@
 //! Hosts that lose data or addresses, and groups that hang, panic, or keep their own databases.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
@@ -158,7 +159,7 @@ fn locate_tells_why_a_group_is_missing() {
     block_on(client.destroy(TWO)).unwrap();
     site.stop(2);
     assert_eq!(block_on(client.locate(TWO)), Err(GroupError::Destroyed(TWO)));
-    assert!(matches!(block_on(client.locate(ONE)), Err(GroupError::Unavailable(..))));
+    assert_matches!(block_on(client.locate(ONE)), Err(GroupError::Unavailable(..)));
 }
 
 /// Each command that is not empty waits for the gate.
@@ -192,7 +193,7 @@ fn hanging_group_leaves_a_share_of_its_connection() {
     let shared = Arc::clone(&gate);
     site.start_host(1, |it| {
         it.machine(move |_| Gated(Arc::clone(&shared)))
-            .options(|_, options| options.request_timeout = Duration::from_secs(3600))
+            .options(|_, options| options.request_timeout = Duration::from_hours(1))
             .limits(|limits| limits.requests_inflight_max = 4)
     });
     block_on(site.host_client.create::<Gated>(ONE, &node_ids(&[1]))).unwrap();

@@ -1,6 +1,7 @@
 //! A leader departs as planned, while its followers forward commands.
 
 use std::future::ready;
+use std::mem::DropGuard;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use raft_rsm::{MembershipChange, QueryError, Raft, block_on};
 use test_cluster::{Kind, Site, on_each_kind};
-use test_support::{SetOnDrop, eventually, is_long, short_or_long};
+use test_support::{eventually, is_long, short_or_long};
 
 use crate::hosts::Sum;
 
@@ -43,7 +44,7 @@ fn depart_once(kind: Kind, depart: Departure) {
     let acknowledged = AtomicU64::new(0);
     let must_stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _ends_writers = SetOnDrop(&must_stop);
+        let _ends_writers = DropGuard::new(&must_stop, |flag| flag.store(true, Relaxed));
         let write = |follower: &Raft<Sum>| {
             while !must_stop.load(Relaxed) {
                 let result = block_on(follower.forwarding().propose(1));
@@ -112,7 +113,7 @@ fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
 
 fn removed_leader_refuses_at_once(kind: Kind) {
     let mut site = Site::stopped(kind, 3, |_| Sum::<0>(0));
-    site.set_options(|options| options.request_timeout = Duration::from_secs(3600));
+    site.set_options(|options| options.request_timeout = Duration::from_hours(1));
     site.found_stable(&[1, 2, 3]);
     let leader = site.leader();
     block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();

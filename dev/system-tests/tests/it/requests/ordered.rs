@@ -42,7 +42,7 @@ impl StateMachine for Texts {
 
     fn authorization(&self) -> Authorization<usize> {
         let node = self.node;
-        Arc::new(move |_, len| (node != 1 || *len != PRIVATE).then_some(()).ok_or("private".into()))
+        Arc::new(move |_, len| (node != 1 || *len != PRIVATE).ok_or("private".into()))
     }
 
     fn query(&self, (): ()) {}

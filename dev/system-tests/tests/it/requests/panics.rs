@@ -1,5 +1,6 @@
 //! The effect of a panic in each function of the user.
 
+use std::assert_matches;
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
@@ -199,7 +200,7 @@ fn subscription_ends_with_an_error(kind: Kind) {
     for place in [In::Deserialize, In::Query, In::IsReady] {
         for mut subscription in [site.client.subscribe(&place), site.leader().subscribe(&place)] {
             let first = block_on(subscription.next()).unwrap();
-            assert!(matches!(first, Err(SubscriptionError::Failed { .. })), "{first:?}");
+            assert_matches!(first, Err(SubscriptionError::Failed { .. }));
             assert_planted(first, place);
             assert!(block_on(subscription.next()).is_none());
         }

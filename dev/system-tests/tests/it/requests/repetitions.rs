@@ -40,7 +40,7 @@ impl StateMachine for Parties {
     fn admission(&self) -> Admission<Guests> {
         let published = Arc::clone(&self.published);
         let has_room = move || published.load(Ordering::Relaxed) < QUOTA;
-        Arc::new(move |_| has_room().then_some(()).ok_or_else(|| FULL.to_owned()))
+        Arc::new(move |_| has_room().ok_or_else(|| FULL.to_owned()))
     }
 
     fn query(&self, (): ()) -> usize {

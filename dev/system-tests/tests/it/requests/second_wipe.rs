@@ -13,7 +13,7 @@ use crate::hosts::Sum;
 #[test]
 fn leader_does_not_wait_for_the_lost_incarnation() {
     let mut site = Site::stopped(Kind::Files, 3, |_| Sum::<0>(0));
-    site.set_options(|options| options.core.catch_up_max = Duration::from_secs(3600));
+    site.set_options(|options| options.core.catch_up_max = Duration::from_hours(1));
     site.found_stable(&[1, 2, 3]);
     assert_eq!(block_on(site.client.session().propose(&1)), Ok(1));
     let id = site.follower_ids()[0];

@@ -1,5 +1,6 @@
 //! A value that postcard cannot carry is refused wherever it must be decoded, and no data is lost.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::io::{self, Read};
@@ -201,7 +202,7 @@ fn refused_snapshot_keeps_the_log_for_a_corrected_program(kind: Kind) {
     let refusal = || block_on(site.client.status(NodeId(id))).unwrap().snapshot_refusal;
 
     let error = refused(snapshot_after(store(), 1));
-    assert!(matches!(error, ClientError::NotAdmitted { .. }));
+    assert_matches!(error, ClientError::NotAdmitted { .. });
     assert_eq!(block_on(site.nodes[&id].snapshot()), Err(SnapshotError::Refused));
     let reported = eventually("the refusal in the status", refusal);
     assert!(reported.state_type.contains("Value") && reported.room_bytes.is_some(), "{reported}");

@@ -1,5 +1,6 @@
 //! The library's TLS inside the streams of an application.
 
+use std::assert_matches;
 use std::fs;
 
 use raft_rsm::{
@@ -47,7 +48,7 @@ fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
         (options.own_transport(Hub::new(Fault::None)), "or use streams"),
     ] {
         let error = block_on(options.serve(Echo::default())).unwrap_err();
-        assert!(matches!(error, ServeError::Unsupported { feature: "tls", .. }), "{error}");
+        assert_matches!(error, ServeError::Unsupported { feature: "tls", .. });
         assert!(error.to_string().contains(remedy), "{error}");
     }
     fs::create_dir(site.path(1)).unwrap();

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use raft_core::{LogIndex, Term};
 
 use super::*;
@@ -63,7 +65,7 @@ fn voter_is_deleted_when_its_own_voters_have_given_it_up() {
     assert_eq!(judge(Some(&[1, 2, 3]), &[(2, moved()), (3, moved())]), "removed");
     assert_eq!(judge(Some(&[1, 2, 3]), &[(2, moved()), (4, moved())]), "undecided");
     let answers = [(2, Ok(None)), (3, Ok(None)), (4, Ok(Some(replica(&[4], 4))))];
-    assert!(matches!(findings(Some(&[1, 2, 3]), &answers).verdict(), Verdict::Removed { .. }));
+    assert_matches!(findings(Some(&[1, 2, 3]), &answers).verdict(), Verdict::Removed { .. });
 }
 
 #[test]
@@ -123,7 +125,7 @@ fn empty_host_joins_only_the_one_group_that_names_it() {
         let other = GroupStatus { origin: 1, ..replica(voters, 4) };
         findings(None, &[(2, own()), (3, own()), (4, Ok(Some(other)))])
     };
-    assert!(matches!(beside(&[4]).verdict(), Verdict::Awaited { .. }));
+    assert_matches!(beside(&[4]).verdict(), Verdict::Awaited { .. });
     assert_eq!(beside(&[1, 4]).verdict(), Verdict::Undecided);
     assert!(beside(&[1, 4]).is_disputed());
 }

@@ -1,5 +1,7 @@
 //! Two versions of a machine apply the same log.
 
+use std::assert_matches;
+
 use serde::{Deserialize, Serialize};
 
 use super::*;
@@ -145,7 +147,7 @@ fn snapshot_crosses_versions_in_the_form_that_is_in_force() {
     assert_eq!((other.version, machine.total, machine.with_factor), (2, 26, 1));
     let mut old = applier_of::<1>(storage);
     let stopped = old.carry_out([restore(10)]);
-    assert!(matches!(stopped, Err(StopReason::Unreadable { .. })), "{stopped:?}");
+    assert_matches!(stopped, Err(StopReason::Unreadable { .. }));
 }
 
 /// The state must not have new fields before their version is in force: old nodes lack them.

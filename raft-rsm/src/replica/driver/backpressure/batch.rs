@@ -42,7 +42,7 @@ impl Batch {
     }
 
     pub(super) fn load(&self) -> Load {
-        let large = self.large.as_ref().map(|large| large.load()).unwrap_or_default();
+        let large = self.large.as_ref().map_or_default(|large| large.load());
         large + Load { count: self.commands.len(), bytes: self.bytes }
     }
 
@@ -80,7 +80,7 @@ impl Batch {
     }
 
     pub(super) fn add_all_large(&mut self) {
-        let all = self.large.as_mut().map(|large| large.take_all()).unwrap_or_default();
+        let all = self.large.as_mut().map_or_default(|large| large.take_all());
         all.into_iter().for_each(|proposal| self.add(proposal));
     }
 

@@ -23,7 +23,7 @@ use crate::status::{CatchUp, Status, has_member};
 const SAMPLE_EACH: Duration = Duration::from_millis(250);
 
 /// The shortest time between two warnings about one follower.
-const WARN_EACH: Duration = Duration::from_secs(60);
+const WARN_EACH: Duration = Duration::from_mins(1);
 
 /// The status no longer lists a follower that has been silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(10);

@@ -204,7 +204,7 @@ impl DivergenceCheck {
 
     fn return_to_cluster(&mut self, state: &mut State) {
         tracing::info!(node = %state.node.id(), "this replica agrees with the majority again");
-        let agreed_at = self.outvoted.map(|it| it.index).unwrap_or_default();
+        let agreed_at = self.outvoted.map_or_default(|it| it.index);
         self.trusted_until = self.trusted_until.max(agreed_at);
         self.set_outvoted(None, state);
         // The members answer with a reminder, and so learn of the return.

@@ -284,7 +284,7 @@ impl IdentityCheck {
     fn ask(&mut self, state: &mut State) {
         let may_repeat = !state.settings.is_throttled || self.check.is_waiting();
         let unanswered = if may_repeat { self.check.unanswered() } else { &[] };
-        let watched = self.newcomer.as_ref().map(|it| it.watched()).unwrap_or_default();
+        let watched = self.newcomer.as_ref().map_or_default(|it| it.watched());
         let due = self.calls.begin(&[unanswered, &watched].concat(), state.now);
         if due.is_empty() {
             return;
@@ -352,6 +352,8 @@ impl IdentityCheck {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use raft_core::{AppendOutcome, Incarnation, Member};
     use test_cluster::envelope;
 
@@ -455,6 +457,6 @@ mod tests {
         assert!(wait.kind.is_of_driver() && wait.text.contains("[3]"), "{wait:?}");
 
         answer(&mut identity, &mut state, NodeId(3), 2);
-        assert!(matches!(state.actions[..], [_, Action::SetWaitsFor(None)]));
+        assert_matches!(state.actions[..], [_, Action::SetWaitsFor(None)]);
     }
 }

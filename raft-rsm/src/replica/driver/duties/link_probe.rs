@@ -17,7 +17,7 @@ use crate::replica::request::{LINK_TESTS_MAX, LinkTest};
 /// The question is repeated, because a busy node or a transport may drop a packet.
 const ASK_EACH: Duration = Duration::from_millis(200);
 
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct LinkProbes(Vec<Running>);

@@ -366,6 +366,8 @@ fn check_witnesses(target: &Configuration, state: &State) -> Result<(), String> 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::replica::driver::fixtures::*;
 
@@ -393,13 +395,13 @@ mod tests {
         membership.change(change(), first, &mut state, &mut callers, ANY);
         assert_eq!(membership.looked_up(), [Member::new(NodeId(4), "")]);
         membership.change(change(), second, &mut state, &mut callers, ANY);
-        assert!(matches!(second_receipt.error(), Some(MembershipError::InProgress { .. })));
+        assert_matches!(second_receipt.error(), Some(MembershipError::InProgress { .. }));
         state.now = membership.run(&mut state, &mut callers, &upgrade, ANY);
         assert_eq!(membership.run(&mut state, &mut callers, &upgrade, ANY), NEVER);
-        assert!(matches!(
+        assert_matches!(
             first_receipt.error(),
             Some(MembershipError::NotHeard { id: NodeId(4), .. })
-        ));
+        );
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::replica::driver::callers::Callers;
 use crate::replica::driver::state::State;
 
 /// A longer election timeout only serves to prevent elections, and says nothing about the time for a transfer.
-const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(60 * 60);
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
 /// The wait of a node whose election timeout is above [`ELECTION_TIMEOUT_MAX`].
 const FALLBACK_WAIT: Duration = Duration::from_secs(5);

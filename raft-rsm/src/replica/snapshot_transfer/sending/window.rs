@@ -26,7 +26,7 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// A transfer is given up after this time without progress, even if the receiver answers. The time
 /// is long because there is no progress while a receiver makes a large image durable.
-pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
+pub(super) const STALL_MAX: Duration = Duration::from_mins(1);
 
 /// The maximum number of chunks in flight after a chunk was lost. The loss may mean that a queue on the way
 /// is full, and a large window would overflow it again.

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::sync::LazyLock;
 
 use super::super::empty::Empty;
@@ -48,7 +49,7 @@ fn decides(own: &Own<'_>, answers: [Answer; 3]) -> Decision {
 
 #[track_caller]
 fn assert_waits(decision: Decision, words: &str) {
-    assert!(matches!(&decision, Decision::Wait(text) if text.contains(words)), "{decision:?}");
+    assert_matches!(&decision, Decision::Wait(text) if text.contains(words));
 }
 
 const OURS: ClusterId = ClusterId(7);
@@ -71,8 +72,8 @@ fn witness_founds_no_cluster_of_two_services() {
     };
     let decide = |third| decides(&own(1), [empty(1), named(2, "apples"), third]);
     assert_waits(decide(named(3, "pears")), r#"service "apples", but node 3 runs "pears""#);
-    assert!(matches!(decide(named(3, "apples")), Decision::Found(_)));
-    assert!(matches!(decide(empty(3)), Decision::Found(_)));
+    assert_matches!(decide(named(3, "apples")), Decision::Found(_));
+    assert_matches!(decide(empty(3)), Decision::Found(_));
 }
 
 #[test]

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -37,11 +38,11 @@ fn close_distinguishes_sent_and_unsent_calls() {
 fn expired_request_is_not_sent() {
     let calls = calls();
     let mut call = calls.begin(Bytes::new()).unwrap();
-    assert!(matches!(call.expire(), Outcome::NotSent(_)));
+    assert_matches!(call.expire(), Outcome::NotSent(_));
     assert!(!calls.send(call.id));
     let mut call = calls.begin(Bytes::new()).unwrap();
     assert!(calls.send(call.id));
-    assert!(matches!(call.expire(), Outcome::MaybeSent(_)));
+    assert_matches!(call.expire(), Outcome::MaybeSent(_));
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //! the operations, but takes the order in which the commands were applied. It must accept this
 //! order if the order explains all answers, and refuse it otherwise.
 
+use std::assert_matches;
+
 use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::*;
@@ -229,7 +231,7 @@ fn search_accepts_each_history_accepted_by_log_order() {
 fn log_order_decides_history_with_many_unknown_commands() {
     let run = busy(1, 2_000, 0.5, 0.0);
     let decide = |applications| check_with(&Number, &run.history, &applications, 100);
-    assert!(matches!(decide(Applications::default()), Verdict::Undecided(_)));
+    assert_matches!(decide(Applications::default()), Verdict::Undecided(_));
     assert!(decide(run.applications()).is_linearizable());
 }
 

@@ -1,5 +1,6 @@
 //! Long histories of many clients, from a correct store and from stores with one fault.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use super::*;
@@ -347,7 +348,7 @@ fn check_reports_each_store_fault_briefly() {
             for seed in 0..3 {
                 let busy = Busy { seed, keys, fault: Some(fault), ..BUSY };
                 let verdict = check_within(&NumberedStore::new(), &busy.history(), 100_000);
-                assert!(matches!(verdict, Verdict::Violation(_)), "{fault:?}, {seed}: {verdict}");
+                assert_matches!(verdict, Verdict::Violation(_), "{fault:?}, {seed}: {verdict}");
                 let lines = verdict.to_string().lines().count();
                 assert!(lines < 40, "{lines} lines: {verdict}");
             }
@@ -361,6 +362,6 @@ fn check_reports_stale_read_among_deletes() {
         let fault = Some(Fault::StaleRead);
         let busy = Busy { seed, operations: 1_000, deletes: 0.1, fault, ..BUSY };
         let verdict = check(&NumberedStore::new(), &busy.history());
-        assert!(matches!(verdict, Verdict::Violation(_)), "seed {seed}: {verdict}");
+        assert_matches!(verdict, Verdict::Violation(_), "seed {seed}: {verdict}");
     }
 }

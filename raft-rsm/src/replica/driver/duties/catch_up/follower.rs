@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const LINK_BYTES_PER_SECOND_MIN: u64 = 16_000;
 
 /// The time that a follower is allowed for making a fully received snapshot durable.
-const SYNC_MAX: Duration = Duration::from_secs(60);
+const SYNC_MAX: Duration = Duration::from_mins(1);
 
 /// This many failed transfers in a row cause a warning.
 const FAILED_MAX: u32 = 3;

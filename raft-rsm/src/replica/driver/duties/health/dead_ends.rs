@@ -29,7 +29,7 @@ impl Health {
         });
         let Some(id) = needed else { return Ok(()) };
         let down = present.voters().iter().find(|voter| followers.is_down(voter.id));
-        let or_start = down.map(|voter| format!(" or start node {}", voter.id)).unwrap_or_default();
+        let or_start = down.map_or_default(|voter| format!(" or start node {}", voter.id));
         Err(Objection::RefuseSoon(format!(
             "the change needs node {id}, which cannot store it, because its disk is full; enlarge that \
              disk{or_start}, and try again"

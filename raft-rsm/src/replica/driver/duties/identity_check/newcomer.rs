@@ -92,7 +92,7 @@ impl Newcomer {
 
     /// Returns the peers to ask again and again, because an operator may correct their programs.
     pub(super) fn watched(&self) -> Vec<NodeId> {
-        self.wait().map(|_| self.peers.keys().copied().collect()).unwrap_or_default()
+        self.wait().map_or_default(|_| self.peers.keys().copied().collect())
     }
 
     pub(super) fn admits(&mut self, packet: &Packet, calls: &mut CallSchedule) -> bool {

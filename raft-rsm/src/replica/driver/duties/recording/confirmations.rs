@@ -167,7 +167,7 @@ impl Confirmations {
         let compared = latest_first().find(|point| point.is_answered_by(voters));
         let agreed = latest_first().find(|point| voters.iter().all(|id| point.agrees(*id)));
         let mut outcome = Outcome {
-            compared: compared.map(Point::index).unwrap_or_default(),
+            compared: compared.map_or_default(Point::index),
             agreed: agreed.map(Point::index),
             ..Outcome::default()
         };

@@ -12,7 +12,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The longest pause before the next offer of a snapshot. An operator who raises a follower's limit
 /// restarts the follower, which ends the pause.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const PAUSE_MAX: Duration = Duration::from_mins(1);
 
 /// The followers that have refused a snapshot because its image is too long. There is at most one item for
 /// each member.

@@ -10,7 +10,7 @@ use raft_core::{LogIndex, NodeId};
 use crate::replica::driver::state::State;
 
 /// The longest time for which the leader keeps its log for a follower that has received a streamed snapshot.
-const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+const CATCH_UP_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct Streamed {

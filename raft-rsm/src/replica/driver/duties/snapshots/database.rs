@@ -22,7 +22,7 @@ use crate::versions;
 
 /// How long a whole snapshot stays after it was written or sent. This leaves time for a follower to get the
 /// entries after the snapshot, or for a backup to begin.
-const KEPT: Duration = Duration::from_secs(60);
+const KEPT: Duration = Duration::from_mins(1);
 /// How long a whole snapshot stays after a start. The first use of the database may show damage, and a sole voter
 /// then has no other source for the rebuild.
 const KEPT_AT_START: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ use crate::user_types::state::UnfitState;
 /// The pause doubles with each refusal, between these limits. The node does not give up, because a command may
 /// remove the value that it cannot store.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(3600);
+const PAUSE_MAX: Duration = Duration::from_hours(1);
 
 pub(super) struct Refusal {
     pub(super) report: SnapshotRefusal,

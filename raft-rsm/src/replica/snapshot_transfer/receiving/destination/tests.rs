@@ -120,7 +120,7 @@ fn restorer_reads_during_the_transfer_and_fails_with_it() {
     });
     let image = image(2, LIBRARY);
     let destination = follower.begin(image.len() + 1).0.write(image.into()).unwrap();
-    let next_read = || reports.recv_timeout(Duration::from_secs(60)).unwrap();
+    let next_read = || reports.recv_timeout(Duration::from_mins(1)).unwrap();
     next_read().unwrap();
     drop(destination);
     next_read().unwrap_err();
