@@ -1,5 +1,6 @@
 //! The Rust blocks in the pages of the previous release. `.ci/released` replaces each line `// block PAGE N`
-//! with the Nth Rust block of that page. A fragment that is missing here is an excerpt from an example.
+//! with the Nth Rust block of that page. A fragment that is missing here is an excerpt from an example,
+//! except for the line of `docs/tls.md` that needs aws-lc.
 
 /// The blocks of these pages run as doctests.
 #[cfg(doctest)]
@@ -10,6 +11,10 @@ mod whole_pages {
     mod core_readme {}
     #[doc = include_str!("raft-core/src/guide.md")]
     mod core_guide {}
+    #[doc = include_str!("docs/client-and-errors.md")]
+    mod client_and_errors {}
+    #[doc = include_str!("docs/databases.md")]
+    mod databases {}
     #[doc = include_str!("docs/embedding.md")]
     mod embedding {}
     #[doc = include_str!("docs/getting-started.md")]
@@ -51,6 +56,11 @@ mod inventory_client {
 mod host {
     use crate::{Counter, Queue};
     // block docs/operating-hosts.md 1
+}
+
+mod readiness {
+    use raft_rsm::{Raft, testing::Counter};
+    // block docs/embedding.md 3
 }
 
 mod compression {
