@@ -1,15 +1,19 @@
 //! Checks that hosts and their clients write the same bytes as those of the previous release. `released.txt`
-//! shows how release 0.1.6 has encoded the values below.
+//! shows how release 0.2.0 has encoded the values below.
 
 use bytes::Bytes;
+use raft_core::sleep::{Epoch, Signal, Stamp};
 use raft_core::{EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
 use crate::ClusterId;
+use crate::codec::host_message::HostMessage;
 use crate::codec::released::{assert_same_bytes, configuration};
+use crate::codec::wire::encode_packet;
 use crate::host::groups::record::Tombstone;
 use crate::host::protocol::{Answer, Change, Outcome, Request, Reservation, Terms, Upload, encode};
 use crate::host::status::details::{Concern, Details};
 use crate::host::{GroupError, GroupId, GroupStatus, HostStatus};
+use crate::transport::Packet;
 
 const GROUP: GroupId = GroupId(300);
 const HOST: NodeId = NodeId(2);
@@ -144,18 +148,35 @@ fn outcomes() -> Vec<Outcome> {
         Err(GroupError::Unknown(GROUP)),
         Err(GroupError::Destroyed(GROUP)),
         Err(GroupError::Refused("why".to_owned())),
-        Err(GroupError::Unavailable("why".to_owned())),
+        Err(GroupError::unavailable("why".to_owned())),
     ]
+}
+
+fn host_messages() -> Vec<Packet> {
+    let epoch = |run, number| Epoch { run, number };
+    let stamp = Stamp { from: epoch(60, 61), to: epoch(62, 63), notices: 64 };
+    let messages = [
+        HostMessage::Beat { hears: true, is_full: false },
+        HostMessage::Beat { hears: false, is_full: true },
+        HostMessage::Signal { group: GROUP, signal: Signal::Promise(Term(65)), priority: 66 },
+        HostMessage::Signal { group: GROUP, signal: Signal::Notice, priority: 0 },
+        HostMessage::Tombstone(GROUP),
+    ];
+    messages.map(|message| Packet::Host { from: NodeId(1), to: HOST, stamp, message }).into()
 }
 
 #[test]
 fn host_messages_have_the_bytes_of_the_previous_release() {
-    let status = encode(&Outcome::Ok(Answer::Host(host_status().into())), &[]);
+    let coordinating = HostStatus { coordinators: vec!["machine".to_owned()], ..host_status() };
+    let statuses = [host_status(), coordinating]
+        .map(|status| encode(&Outcome::Ok(Answer::Host(status.into())), &[]));
     let sections = [
         ("requests", requests()),
         ("changes", changes()),
         ("answers", outcomes().iter().map(|outcome| encode(outcome, &[])).collect()),
-        ("the status of a host", vec![status]),
+        ("the status of a host", statuses.into()),
+        ("messages between hosts", host_messages().iter().map(encode_packet).collect()),
+        ("the group of these messages", vec![GroupId::HOST.0.to_le_bytes().to_vec().into()]),
     ];
     assert_same_bytes(include_str!("released.txt"), &sections);
 }
