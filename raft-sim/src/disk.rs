@@ -142,7 +142,7 @@ impl Disk {
 
     /// Returns how [`Disk::cut_within_work`] has interrupted the current process, if it has.
     #[must_use]
-    pub fn was_cut(&self) -> Option<Crash> {
+    pub(crate) fn was_cut(&self) -> Option<Crash> {
         self.lock().faults.cut
     }
 
@@ -195,7 +195,7 @@ impl Disk {
     /// Returns how long the blocking work called `name` takes if it begins at the virtual time
     /// `now`. Work that needs no disk takes no time.
     #[must_use]
-    pub fn work_time(&self, now: Duration, name: &str) -> Duration {
+    pub(crate) fn work_time(&self, now: Duration, name: &str) -> Duration {
         match WorkKind::of(name) {
             WorkKind::Disk => self.access_time(now),
             WorkKind::Packing => self.access_time(now) + self.lock().packing_delay,

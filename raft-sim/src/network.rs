@@ -298,7 +298,7 @@ impl Network {
     /// Closes the connection between two sites. Everything in flight between them is lost. Nodes
     /// learn at once that the connection was closed. Calls between the two sites end with an
     /// unknown outcome.
-    pub fn close_connection(&self, one: Site, other: Site) {
+    pub(crate) fn close_connection(&self, one: Site, other: Site) {
         let mut state = self.lock();
         for way in [(one, other), (other, one)] {
             state.links.entry(way).or_default().connection += 1;
@@ -354,8 +354,8 @@ impl Network {
     }
 
     /// Returns the number of packets, requests and answers in flight.
-    #[must_use]
-    pub fn in_flight(&self) -> usize {
+    #[cfg(test)]
+    fn in_flight(&self) -> usize {
         self.lock().in_flight
     }
 

@@ -29,7 +29,7 @@ pub struct Clock {
 
 impl Clock {
     /// A clock that shows true time.
-    pub const TRUE: Clock = Clock { origin: Duration::ZERO, drift_ppm: 0 };
+    pub(crate) const TRUE: Clock = Clock { origin: Duration::ZERO, drift_ppm: 0 };
 
     /// Returns the time that the clock shows at the true time `time`.
     #[must_use]

@@ -151,12 +151,6 @@ impl<M: StateMachine> Cluster<M> {
         self.any.crash(id, crash);
     }
 
-    /// Crashes a running node after this many further steps. A step is one poll of a task of the
-    /// node, or one piece of its blocking work.
-    pub fn crash_after_steps(&self, id: NodeId, steps: u32, crash: Crash) {
-        self.any.crash_after_steps(id, steps, crash);
-    }
-
     /// Pauses a running node. Its clock goes on. Packets that arrive during the pause reach the
     /// node when it resumes.
     pub fn pause(&self, id: NodeId) {
