@@ -3,8 +3,8 @@
 //! # Other pages
 //!
 //! The documentation of `raft-service` has an introduction, recipes, and questions and answers. The
-//! README of the repository leads to the other pages of the manual, such as `docs/operations.md` and
-//! `docs/compatibility.md`. The examples are in `raft-rsm/examples`.
+//! README of the repository leads to the other pages of the manual, such as `docs/operations.md`,
+//! `docs/compatibility.md` and `CHANGELOG.md`. The examples are in `raft-rsm/examples`.
 
 // Each page is a generated copy of a page in `docs`, because a package cannot include files outside
 // its folder, and a clone on Windows has no symbolic links. Edit the page in `docs`, and run

@@ -1,4 +1,4 @@
-//! A store of texts with three recipes of `docs/recipes.md`. They need the feature `sync` of tokio, but no runtime.
+//! A store of texts with three recipes of `docs/recipes.md`. They need the features `sync` and `macros` of tokio, but no runtime.
 //!
 //! | recipe | code |
 //! |---|---|

@@ -6,7 +6,7 @@
 //! returned this refusal, the caller would believe that the command had no effect, and might send it again.
 //! So [`Search::next`] remembers the lost call, and every result passes through [`Search::end`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use super::route::{Route, following};
 use super::router::{AfterMaybe, Plan};
 use super::{Answered, ClientError, ClientOptions};
 use crate::error::{Cause, Reason};
+use crate::maps::SmallMap;
 
 /// An operation fails without waiting for its deadline if most nodes deny a secure connection for this long,
 /// or if the nodes disagree about their cluster for this long. The time suffices for both sides to read new
@@ -55,7 +56,7 @@ pub(super) struct Search {
     /// Set as soon as a call may have taken effect. It holds the reason why the outcome is unknown.
     maybe: Option<String>,
     /// The nodes that cannot read the request, each with its error.
-    incompatible: BTreeMap<NodeId, ClientError>,
+    incompatible: SmallMap<NodeId, ClientError>,
     /// The nodes that were unreachable in this attempt.
     unreachable: BTreeSet<NodeId>,
     /// Why the latest call has failed. This text becomes the error at the deadline.
@@ -84,7 +85,7 @@ impl Search {
             node,
             nodes,
             maybe: None,
-            incompatible: BTreeMap::new(),
+            incompatible: SmallMap::new(),
             unreachable: BTreeSet::new(),
             last: Cause::Other.because("the deadline is too short"),
             refusal: None,

@@ -3,7 +3,6 @@
 //! Each backup has a task that keeps the backup's files open, so these files stay readable even if the node
 //! removes them. The task ends when the client ends the backup or falls silent, or when the node stops.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,6 +15,7 @@ use raft_core::{NodeId, Role};
 use tracing::Instrument;
 
 use crate::codec::protocol::{self, BackupRequest, Begun, Chunk, Failure};
+use crate::maps::SmallMap;
 use crate::replica::handle::Handle;
 use crate::runtime::{Job, Unfinished, within};
 use crate::storage::ReplicaFiles;
@@ -74,7 +74,7 @@ pub(crate) struct Backups {
     /// How long a backup waits for the node's own disk.
     write_stall_max: Duration,
     /// The request queue of each backup's task, by backup id.
-    open: Mutex<BTreeMap<u64, mpsc::Sender<Read>>>,
+    open: Mutex<SmallMap<u64, mpsc::Sender<Read>>>,
 }
 
 impl Backups {

@@ -1,5 +1,5 @@
 // A store with a feed of its latest changes, and a consumer: see "Follow every change" in `docs/recipes.md`.
-// It needs `imbl` with the feature `serde`, and your constants `KEPT_MAX: u64` and `BATCH_MAX: usize`, such as
+// It needs `futures`, `imbl` with `serde`, and your constants `KEPT_MAX: u64` and `BATCH_MAX: usize`, such as
 // 100,000 and 100. Both count changes. `tests/it/recipes/feed.rs` includes this file.
 
 use std::io::{self, Read};

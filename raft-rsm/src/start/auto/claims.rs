@@ -11,7 +11,6 @@
 //! new nodes as a new cluster by mistake, and then they claim the old node. So a claim ends once its node has
 //! joined this cluster (`replica/driver/backpressure/gate.rs`).
 
-use std::collections::BTreeMap;
 use std::iter;
 use std::pin::pin;
 
@@ -21,13 +20,14 @@ use tracing::Instrument;
 use super::Automatic;
 use super::decision::founding_id;
 use super::rejoin::{LOOK_AGAIN, all_members};
+use crate::maps::SmallMap;
 use crate::replica::wait::Wait;
 use crate::transport::FOREIGN_PEERS_MAX;
 use crate::{Cluster, ClusterId, Identity, NodeId, Raft, Status};
 
 /// The nodes that claim this node, each with its cluster.
 #[derive(Default)]
-pub(super) struct Claims(BTreeMap<NodeId, ClusterId>);
+pub(super) struct Claims(SmallMap<NodeId, ClusterId>);
 
 impl Claims {
     /// Returns the reason to show in `Status::waits_for`, or `None` if no claim stands.
@@ -43,7 +43,7 @@ impl Claims {
         {
             self.0.retain(|peer, _| remaining.contains(peer));
         }
-        let (peer, cluster) = self.0.first_key_value()?;
+        let (peer, cluster) = self.0.iter().next()?;
         Some(Wait::for_cluster(format!(
             "an operator: this node has founded a cluster alone, but node {peer} of cluster {cluster} has it as a \
              member, so it accepts no commands; if your data is on this node, the other nodes were probably started \

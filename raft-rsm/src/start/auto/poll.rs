@@ -1,6 +1,5 @@
 //! One poll of an automatic start: the node asks each other node whether it has data.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use super::empty::{Empty, FORM, Question};
 use crate::client::ask_once;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::error::{Cause, Reason};
-use crate::maps::map_of;
+use crate::maps::SmallMap;
 use crate::transport::Connector;
 use crate::transport::request::{identify, read_response};
 use crate::{Cluster, ClusterId, Status};
@@ -29,7 +28,7 @@ pub(super) enum Answer {
 }
 
 /// The address and the answer of each node that was asked.
-pub(super) type Poll = BTreeMap<NodeId, (String, Answer)>;
+pub(super) type Poll = SmallMap<NodeId, (String, Answer)>;
 
 /// Asks the listed nodes, and also any other voters that appear in their configurations.
 pub(super) struct Asker {
@@ -61,12 +60,12 @@ impl Asker {
     pub(super) async fn poll(&mut self, founds: bool) -> Poll {
         self.running.learn(&self.voters);
         let voters = self.voters.iter().map(|(id, address)| (*id, address.as_str()));
-        let addresses = map_of(self.list.addresses().chain(voters));
+        let addresses = SmallMap::from_iter(self.list.addresses().chain(voters));
         let asker = &*self;
         let answers = addresses.into_iter().map(|(id, address)| async move {
             (id, (address.to_owned(), asker.ask(id, address, founds && id != asker.id).await))
         });
-        let poll: Poll = map_of(join_all(answers).await);
+        let poll: Poll = SmallMap::from_iter(join_all(answers).await);
         self.voters = self.unlisted_voters(&poll);
         poll
     }
@@ -132,7 +131,7 @@ impl Asker {
         let voters = voters.filter(|voter| {
             voter.id != self.id && !voter.address.is_empty() && !is_listed_next(voter.id)
         });
-        let addresses = map_of(voters.map(|voter| (voter.id, voter.address.clone())));
+        let addresses = SmallMap::from_iter(voters.map(|voter| (voter.id, voter.address.clone())));
         addresses.into_iter().collect()
     }
 }

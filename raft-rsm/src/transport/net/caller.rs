@@ -1,7 +1,7 @@
 //! A client's connections to nodes. The client dials a node when a call needs a connection, and keeps one
 //! connection to each node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use super::context::Context;
 use super::dial::{DialError, Dialled, dial};
 use super::handshake::{Hello, Refusal};
 use crate::codec::refusal::{BUSY, CONNECTOR_STOPS, DENIED, NO_SOCKET};
+use crate::maps::SmallMap;
 use crate::runtime::{within, yield_if_ended};
 use crate::sync::lock;
 use crate::transport::CallError;
@@ -41,11 +42,11 @@ struct State {
     cluster: Option<ClusterId>,
     book: AddressBook,
     /// The cluster of each node to which this client has connected.
-    found: BTreeMap<NodeId, ClusterId>,
+    found: SmallMap<NodeId, ClusterId>,
     /// The connection to each node. A connection that is removed from this map still serves its pending calls,
     /// and closes when it is idle.
-    connections: BTreeMap<NodeId, Arc<Calls>>,
-    pauses: BTreeMap<NodeId, Pause>,
+    connections: SmallMap<NodeId, Arc<Calls>>,
+    pauses: SmallMap<NodeId, Pause>,
 }
 
 /// A period during which the client does not dial a node. The pause begins when the node refuses a
@@ -66,9 +67,9 @@ impl Caller {
         let state = State {
             cluster,
             book: AddressBook::new(nodes),
-            found: BTreeMap::new(),
-            connections: BTreeMap::new(),
-            pauses: BTreeMap::new(),
+            found: SmallMap::new(),
+            connections: SmallMap::new(),
+            pauses: SmallMap::new(),
         };
         Arc::new(Caller { context, given_cluster: cluster, state: Mutex::new(state) })
     }

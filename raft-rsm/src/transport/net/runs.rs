@@ -9,8 +9,7 @@
 //! provably been alive at the same time as the connected run. The node keeps refusing such a *known clone*
 //! even after the connected run has ended.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use raft_core::NodeId;
 
 use super::batch::WriteBatch;
 use super::frame::{Frame, FrameKind};
+use crate::maps::SmallMap;
 use crate::sync::lock;
 use crate::transport::TcpLimits;
 use crate::{Identity, Incarnation, Runtime};
@@ -100,7 +100,7 @@ pub struct Runs {
 
 #[derive(Debug, Default)]
 struct State {
-    holders: BTreeMap<Key, Holder>,
+    holders: SmallMap<Key, Holder>,
     /// The run ids of known clones, the latest first. Each was alive while its original was connected.
     clones: VecDeque<RunId>,
 }
@@ -111,7 +111,7 @@ struct Holder {
     process: Process,
     connections: usize,
     /// For each other process with this identity: when it was first refused, and how often.
-    refused: BTreeMap<RunId, (Duration, u32)>,
+    refused: SmallMap<RunId, (Duration, u32)>,
 }
 
 /// Keeps one connection registered in [`Runs`] until this value is dropped.
@@ -165,8 +165,8 @@ impl Runs {
             ));
         }
         let first =
-            || Holder { process: process.clone(), connections: 0, refused: BTreeMap::new() };
-        let holder = holders.entry(key).or_insert_with(first);
+            || Holder { process: process.clone(), connections: 0, refused: SmallMap::new() };
+        let holder = holders.get_or_insert_with(key, first);
         if holder.process.run == process.run {
             holder.connections += 1;
             return Ok(Connected { state: Arc::clone(&self.state), key });
@@ -174,7 +174,7 @@ impl Runs {
         if holder.refused.len() >= RUNS_MAX {
             holder.refused.pop_first();
         }
-        let (since, refusals) = holder.refused.entry(process.run).or_insert((now, 0));
+        let (since, refusals) = holder.refused.get_or_insert_with(process.run, || (now, 0));
         *refusals = refusals.saturating_add(1);
         if *refusals >= REFUSALS_MIN && now.saturating_sub(*since) > self.overlap_max {
             clones.truncate(RUNS_MAX - 1);
@@ -197,11 +197,11 @@ impl Runs {
 
 impl Drop for Connected {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut holder) = lock(&self.state).holders.entry(self.key) {
-            holder.get_mut().connections -= 1;
-            if holder.get().connections == 0 {
-                holder.remove();
-            }
+        let holders = &mut lock(&self.state).holders;
+        let Some(holder) = holders.get_mut(&self.key) else { return };
+        holder.connections -= 1;
+        if holder.connections == 0 {
+            holders.remove(&self.key);
         }
     }
 }

@@ -8,7 +8,6 @@
 //! One certificate could not do both jobs. webpki refuses an authority's certificate in a handshake, and HTTPS
 //! clients refuse a certificate whose issuer is no authority.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -26,6 +25,7 @@ use rustls::sign::{CertifiedKey, SigningKey};
 
 use super::credentials::provider;
 use crate::Principal;
+use crate::maps::SmallMap;
 use crate::sync::lock;
 
 /// Marks both certificates of a cluster key. Its holder may be any node, and is an operator.
@@ -45,7 +45,7 @@ pub(super) struct Signer {
     key: Arc<dyn SigningKey>,
     /// The certificates for HTTPS, by their host names. They are reused because a browser remembers its user's
     /// consent for one certificate only.
-    issued: Mutex<BTreeMap<Vec<String>, Arc<CertifiedKey>>>,
+    issued: Mutex<SmallMap<Vec<String>, Arc<CertifiedKey>>>,
 }
 
 /// Returns the text of a new cluster key.

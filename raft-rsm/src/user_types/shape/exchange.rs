@@ -1,7 +1,6 @@
 //! The shapes of the values that a client and a node exchange: see `client/type_check.rs`.
 
 use std::any::TypeId;
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use serde::de::DeserializeOwned;
@@ -10,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::CommandShapes;
 use super::compare::Subject;
 use crate::StateMachine;
+use crate::maps::SmallMap;
 use crate::runtime::random::hash;
 use crate::sync::lock;
 
@@ -60,8 +60,8 @@ impl MachineShapes {
     /// All replicas and clients of a machine share one value, because a host may have 100,000 of each.
     fn cached(key: (TypeId, u32), trace: fn(u32) -> MachineShapes) -> Arc<MachineShapes> {
         /// The program's machines limit the number of entries.
-        static KNOWN: Mutex<BTreeMap<(TypeId, u32), Arc<MachineShapes>>> =
-            Mutex::new(BTreeMap::new());
+        static KNOWN: Mutex<SmallMap<(TypeId, u32), Arc<MachineShapes>>> =
+            Mutex::new(SmallMap::new());
         if let Some(known) = lock(&KNOWN).get(&key) {
             return Arc::clone(known);
         }

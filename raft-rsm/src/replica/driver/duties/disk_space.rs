@@ -5,7 +5,6 @@
 
 mod witness;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::{Entry, Member, NodeId};
@@ -14,6 +13,7 @@ use self::witness::WitnessRoom;
 use super::NEVER;
 use super::followers::Followers;
 use crate::codec::peer_message::PeerMessage;
+use crate::maps::SmallMap;
 use crate::options::Options;
 use crate::replica::driver::state::{Action, State};
 use crate::storage::reserve::{BLOCK_BYTES, known_room};
@@ -54,7 +54,7 @@ pub(super) struct DiskSpace {
     measure_at: Duration,
     is_full: bool,
     /// The members with full disks, each with the time at which its report expires.
-    full_peers: BTreeMap<NodeId, Duration>,
+    full_peers: SmallMap<NodeId, Duration>,
     /// On a leader: the latest report of a witness with little room.
     witness_room: Option<Box<WitnessRoom>>,
     /// On a witness: the size of the commands that it has accepted since the last ones that fitted.

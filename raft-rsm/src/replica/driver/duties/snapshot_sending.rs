@@ -3,7 +3,7 @@
 mod refusals;
 mod streamed;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use self::streamed::Streamed;
 use super::NEVER;
 use super::snapshots::Snapshots;
 use crate::codec::host_message::TRANSFER_MIN;
+use crate::maps::SmallMap;
 use crate::replica::driver::StateLocation;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::snapshot_transfer::sending::{Answers, TransferResult};
@@ -22,7 +23,7 @@ use crate::transport::{SnapshotResponse, SnapshotStatus};
 #[derive(Default)]
 pub(super) struct SnapshotSending {
     /// The transfer in progress to each follower.
-    running: BTreeMap<NodeId, Running>,
+    running: SmallMap<NodeId, Running>,
     /// The followers whose transfer has not begun yet, each at most once.
     waiting: VecDeque<Waiting>,
     refusals: Refusals,

@@ -9,13 +9,13 @@ use raft_core::{LogIndex, NodeId, Term};
 
 use super::NEVER;
 use crate::codec::payload::Draft;
-use crate::replica::driver::node_map::NodeMap;
+use crate::maps::SmallMap;
 use crate::replica::driver::state::State;
 
 #[derive(Default)]
 pub(super) struct TickEntries {
     /// When each connected follower last answered this leader, on the runtime's clock.
-    heard_at: NodeMap<Duration>,
+    heard_at: SmallMap<NodeId, Duration>,
     /// Whether, since the last run, a follower has answered again after a silence or a lost connection. Such
     /// a follower may have restarted.
     has_returned: bool,
@@ -34,20 +34,20 @@ impl TickEntries {
         let heard_before = self.heard_at.insert(follower, state.now);
         if !heard_before.is_some_and(|at| is_recent(&at)) {
             self.has_returned = true;
-            self.heard_at.retain(|at| is_recent(at));
+            self.heard_at.retain(|_, at| is_recent(at));
         }
     }
 
     /// Records that a sleeping follower was alive at the time `at`.
     #[cfg(feature = "hosts")]
     pub(super) fn heard_beat(&mut self, follower: NodeId, at: Duration) {
-        if let Some(heard_at) = self.heard_at.get_mut(follower) {
+        if let Some(heard_at) = self.heard_at.get_mut(&follower) {
             *heard_at = at.max(*heard_at);
         }
     }
 
     pub(super) fn disconnected(&mut self, peer: NodeId) {
-        self.heard_at.remove(peer);
+        self.heard_at.remove(&peer);
     }
 
     /// Returns whether a tick entry may be due earlier than the last run has planned.

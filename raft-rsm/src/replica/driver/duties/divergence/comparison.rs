@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raft_core::{Configuration, Incarnation, LogIndex, Member, NodeId};
 
+use crate::maps::SmallMap;
 use crate::replica::checksum::{ChecksumPoint, RESETS_MAX, covers, is_reset};
 use crate::status::Divergence;
 
@@ -22,13 +23,13 @@ pub(super) struct Comparison {
     /// The latest checksums of this node.
     own: VecDeque<ChecksumPoint>,
     /// The checksums of the other members, at the indexes of `own` and at later ones.
-    heard: BTreeMap<NodeId, BTreeMap<LogIndex, u32>>,
+    heard: SmallMap<NodeId, BTreeMap<LogIndex, u32>>,
     /// The latest index at which this node agreed with a majority.
     pub(super) agreed: Option<LogIndex>,
     /// The members that differ from this node, each with the first index at which it differed.
     differing: BTreeMap<NodeId, LogIndex>,
     /// The members that a majority has outvoted, with the majority's checksum. Their checksums do not count.
-    outvoted: BTreeMap<NodeId, (ChecksumPoint, Option<Incarnation>)>,
+    outvoted: SmallMap<NodeId, (ChecksumPoint, Option<Incarnation>)>,
     /// Whether this node's own checksums count for a majority.
     pub(super) has_vote: bool,
     /// Whether a [`Finding::Split`] was reported and still holds.
@@ -63,10 +64,10 @@ impl Comparison {
             id,
             last: LogIndex::ZERO,
             own: VecDeque::new(),
-            heard: BTreeMap::new(),
+            heard: SmallMap::new(),
             agreed: None,
             differing: BTreeMap::new(),
-            outvoted: BTreeMap::new(),
+            outvoted: SmallMap::new(),
             has_vote: true,
             is_split: false,
         }
@@ -162,7 +163,7 @@ impl Comparison {
             // This node has forgotten its own checksum at this index, or never made one.
             return Heard::default();
         }
-        let points = self.heard.entry(peer).or_default();
+        let points = self.heard.get_or_insert_with(peer, Default::default);
         let is_news = points.insert(told.index, told.checksum) != Some(told.checksum);
         // If there are too many checksums at indexes that this node has not reached yet, the checksum with
         // the highest index is dropped, because this node reaches the lower indexes first. If the checksum
@@ -209,7 +210,7 @@ impl Comparison {
             None => {}
         }
         let mut findings = Vec::new();
-        for (peer, points) in &self.heard {
+        for (peer, points) in self.heard.iter() {
             match points.get(&own.index) {
                 Some(checksum) if *checksum != own.checksum => {
                     self.differing.entry(*peer).or_insert_with(|| {
@@ -218,7 +219,7 @@ impl Comparison {
                     });
                     if majority.is_some() {
                         let incarnation = configuration.member(*peer).and_then(|it| it.incarnation);
-                        self.outvoted.entry(*peer).or_insert((own, incarnation));
+                        self.outvoted.get_or_insert_with(*peer, || (own, incarnation));
                     }
                 }
                 Some(_)

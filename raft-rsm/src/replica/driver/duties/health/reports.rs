@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_core::NodeId;
 
+use crate::maps::SmallMap;
 use crate::replica::driver::duties::NEVER;
-use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::state::State;
 use crate::status::Impairment;
 
@@ -22,7 +22,7 @@ const ANSWERS_MAX: u8 = 4;
 const LASTS_ON_HOST: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
-pub(super) struct Reports(NodeMap<Report>);
+pub(super) struct Reports(SmallMap<NodeId, Report>);
 
 #[derive(Copy, Clone)]
 struct Report {
@@ -33,16 +33,19 @@ struct Report {
 
 impl Reports {
     pub(super) fn set(&mut self, follower: NodeId, impairment: Option<Impairment>, state: &State) {
-        let Some(impairment) = impairment else { return self.0.remove(follower) };
+        let Some(impairment) = impairment else {
+            self.0.remove(&follower);
+            return;
+        };
         let ends_at = if state.settings.is_on_host { state.after(LASTS_ON_HOST) } else { NEVER };
         self.0.insert(follower, Report { impairment, answers_left: ANSWERS_MAX, ends_at });
     }
 
     /// Counts an answer to a heartbeat. Returns whether this has ended the follower's report.
     pub(super) fn answered(&mut self, follower: NodeId) -> bool {
-        let Some(report) = self.0.get_mut(follower) else { return false };
+        let Some(report) = self.0.get_mut(&follower) else { return false };
         let Some(left) = report.answers_left.checked_sub(1) else {
-            self.0.remove(follower);
+            self.0.remove(&follower);
             return true;
         };
         report.answers_left = left;

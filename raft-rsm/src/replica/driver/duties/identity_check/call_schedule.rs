@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, NodeId};
 
-use crate::replica::driver::node_map::NodeMap;
+use crate::maps::SmallMap;
 
 /// The maximum number of nodes that are being called or are in their pause. Others are asked later.
 const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
@@ -13,7 +13,7 @@ const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
 pub(super) struct CallSchedule {
     pause: Duration,
     /// When each node's pause ends. `Duration::MAX` while its call is in progress.
-    busy_until: NodeMap<Duration>,
+    busy_until: SmallMap<NodeId, Duration>,
     /// The nodes that were passed to [`CallSchedule::want`] since the last [`CallSchedule::begin`].
     wanted: BTreeSet<NodeId>,
     next_deadline: Duration,
@@ -21,7 +21,7 @@ pub(super) struct CallSchedule {
 
 impl CallSchedule {
     pub(super) fn new(pause: Duration) -> CallSchedule {
-        let busy_until = NodeMap::default();
+        let busy_until = SmallMap::default();
         let wanted = BTreeSet::new();
         CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
     }
@@ -38,8 +38,8 @@ impl CallSchedule {
     }
 
     pub(super) fn end_pause(&mut self, node: NodeId) {
-        if self.busy_until.get(node).is_some_and(|until| *until != Duration::MAX) {
-            self.busy_until.remove(node);
+        if self.busy_until.get(&node).is_some_and(|until| *until != Duration::MAX) {
+            self.busy_until.remove(&node);
         }
     }
 
@@ -53,12 +53,12 @@ impl CallSchedule {
         if unanswered.is_empty() && self.wanted.is_empty() {
             return Vec::new();
         }
-        self.busy_until.retain(|until| *until > now);
-        let pauses = unanswered.iter().filter_map(|node| self.busy_until.get(*node));
+        self.busy_until.retain(|_, until| *until > now);
+        let pauses = unanswered.iter().filter_map(|node| self.busy_until.get(node));
         self.next_deadline = pauses.copied().min().unwrap_or(Duration::MAX);
         let mut due = std::mem::take(&mut self.wanted);
         due.extend(unanswered);
-        due.retain(|node| !self.busy_until.contains(*node));
+        due.retain(|node| !self.busy_until.contains_key(node));
         let room = NODES_MAX.saturating_sub(self.busy_until.len());
         let due: Vec<NodeId> = due.into_iter().take(room).collect();
         for node in &due {

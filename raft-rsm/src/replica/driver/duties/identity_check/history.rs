@@ -11,10 +11,9 @@
 //! Sharing a learner does not prove the same history, because an operator can add any node as a learner. In
 //! contrast, a node becomes a voter only after it has acknowledged entries of the cluster.
 
-use std::collections::BTreeMap;
-
 use raft_core::{Configuration, EntryId, Envelope, Incarnation, Member, Message, NodeId};
 
+use crate::maps::SmallMap;
 use crate::status::Status;
 use crate::transport::Packet;
 
@@ -43,7 +42,7 @@ pub(super) struct History {
     first_leader: Option<Named>,
     /// The *suspects*: nodes that may belong to another cluster. The flag is `true` if the node's status has
     /// confirmed the suspicion.
-    suspects: BTreeMap<NodeId, (Incarnation, bool)>,
+    suspects: SmallMap<NodeId, (Incarnation, bool)>,
 }
 
 /// The decision about a packet.
@@ -85,7 +84,7 @@ impl History {
             configuration: Configuration::default(),
             related: vec![own],
             first_leader: None,
-            suspects: BTreeMap::new(),
+            suspects: SmallMap::new(),
         }
     }
 

@@ -6,12 +6,12 @@
 //!
 //! A peer that reports no program, or that never answers, refuses nothing.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raft_core::{Configuration, Envelope, Message, NodeId};
 
 use super::call_schedule::CallSchedule;
+use crate::maps::SmallMap;
 use crate::program::{Program, has_entries};
 use crate::replica::program_match::ProgramMatch;
 use crate::status::Status;
@@ -26,7 +26,7 @@ const FAILURES_MAX: u8 = 2;
 pub(super) struct Newcomer {
     id: NodeId,
     program: Arc<Program>,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: SmallMap<NodeId, Peer>,
 }
 
 enum Peer {
@@ -41,7 +41,7 @@ enum Peer {
 
 impl Newcomer {
     pub(super) fn new(id: NodeId, program: Arc<Program>) -> Newcomer {
-        Newcomer { id, program, peers: BTreeMap::new() }
+        Newcomer { id, program, peers: SmallMap::new() }
     }
 
     pub(super) fn answered(&mut self, status: &Status) {

@@ -16,13 +16,13 @@
 //!   and no other node had its last entry, the remaining majority could elect no leader. With
 //!   [`crate::Options::verify_start`], this part holds until the node's own log has reached the entry.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
 use super::sole_voter::{DIALED_WITHIN, votes_alone};
-use crate::replica::driver::node_map::NodeMap;
+use crate::maps::SmallMap;
 use crate::status::Status;
 
 /// For this many election timeouts after another voter has answered, this node votes only for candidates whose
@@ -41,7 +41,7 @@ pub(super) struct StartCheck {
     listed: Vec<NodeId>,
     /// Only if this node is a sole voter: the peers that have sent packets to this node, and the time of each
     /// peer's last packet.
-    dialers: BTreeMap<NodeId, Duration>,
+    dialers: SmallMap<NodeId, Duration>,
     /// When the node stops waiting for silent nodes. `None` with `verify_start`, which waits indefinitely.
     wait_until: Option<Duration>,
     /// The node waits at least until this time, even if no answer is missing.
@@ -49,17 +49,17 @@ pub(super) struct StartCheck {
     /// How long the last entry of a respondent raises the vote limit: see [`PREFERRED_TIMEOUTS`].
     preferred_for: Duration,
     phase: Phase,
-    respondents: NodeMap<Respondent>,
+    respondents: SmallMap<NodeId, Respondent>,
     /// The nodes that a sole voter has counted as respondents, although they may belong to another cluster.
     /// They are asked again, because this cluster's real member may later return to the same address.
     strangers: BTreeSet<NodeId>,
     /// The nodes to which at least one status call has ended. The value is the incarnation that has answered,
     /// if any. Once the start is verified, a failed call resets the value to `None`, so that
     /// [`StartCheck::failed_holders`] can tell which nodes no longer answer.
-    asked: NodeMap<Option<Incarnation>>,
+    asked: SmallMap<NodeId, Option<Incarnation>>,
     /// Only for a replica on a host: the other hosts that have answered, and whether each has a replica of
     /// this group.
-    hosts: BTreeMap<NodeId, bool>,
+    hosts: SmallMap<NodeId, bool>,
     /// Whether a call has ended since the last [`StartCheck::advance`].
     has_news: bool,
     /// The nodes to ask. [`StartCheck::advance`] computes this field and the next two.
@@ -107,15 +107,15 @@ impl StartCheck {
             start_last: last,
             start_configuration,
             listed,
-            dialers: BTreeMap::new(),
+            dialers: SmallMap::new(),
             wait_until,
             not_before: Duration::ZERO,
             preferred_for: election_timeout.saturating_mul(PREFERRED_TIMEOUTS),
             phase: Phase::Waiting,
-            respondents: NodeMap::default(),
+            respondents: SmallMap::default(),
             strangers: BTreeSet::new(),
-            asked: NodeMap::default(),
-            hosts: BTreeMap::new(),
+            asked: SmallMap::default(),
+            hosts: SmallMap::new(),
             has_news: true,
             unanswered: Vec::new(),
             vote_limit: (EntryId::ZERO, LogIndex::ZERO),
@@ -184,7 +184,7 @@ impl StartCheck {
         if !self.is_waiting() || self.wait_until.is_some() {
             return Vec::new();
         }
-        self.missing().into_iter().filter(|id| self.asked.contains(*id)).collect()
+        self.missing().into_iter().filter(|id| self.asked.contains_key(id)).collect()
     }
 
     /// Returns the voters that no longer answer, but hold entries that are not available elsewhere: not on
@@ -195,15 +195,15 @@ impl StartCheck {
             return Vec::new();
         }
         let voters =
-            self.respondents.iter().filter(|(id, respondent)| self.is_voter(*id, respondent));
+            self.respondents.iter().filter(|(id, respondent)| self.is_voter(**id, respondent));
         let (answering, failed): (Vec<_>, Vec<_>) = voters
-            .partition(|(id, respondent)| self.answered_by(*id) == Some(respondent.incarnation));
+            .partition(|(id, respondent)| self.answered_by(**id) == Some(respondent.incarnation));
         let available =
             answering.iter().map(|(_, respondent)| respondent.reached).fold(last, Ord::max);
         let is_needed = |respondent: &Respondent| {
             respondent.reached > available && respondent.preferred_until <= now
         };
-        failed.iter().filter(|(_, respondent)| is_needed(respondent)).map(|(id, _)| *id).collect()
+        failed.iter().filter(|(_, respondent)| is_needed(respondent)).map(|(id, _)| **id).collect()
     }
 
     pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
@@ -246,12 +246,12 @@ impl StartCheck {
         if !is_respondent {
             self.strangers.insert(peer);
         } else if self.strangers.remove(&peer) {
-            self.respondents.remove(peer);
+            self.respondents.remove(&peer);
         }
         // Once this node has stopped waiting, a later status of a known respondent does not raise the vote
         // limit. Any terms and entries that are new in that status reached the respondent after this node's
         // start, so this node cannot have forgotten them.
-        let before = self.respondents.get(peer).filter(|_| !self.is_waiting());
+        let before = self.respondents.get(&peer).filter(|_| !self.is_waiting());
         // A new incarnation means that the respondent has lost its disk since its earlier answer. The new status
         // says nothing about the entries that the respondent had, so the earlier answer stays.
         if before.is_some_and(|before| before.incarnation != status.incarnation) {
@@ -299,7 +299,7 @@ impl StartCheck {
         self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
         let targets = self.targets();
         let has_waited = match self.wait_until {
-            Some(until) => until <= now || targets.iter().all(|id| self.asked.contains(*id)),
+            Some(until) => until <= now || targets.iter().all(|id| self.asked.contains_key(id)),
             None => self.missing().is_empty(),
         };
         if self.is_waiting() && has_waited && now >= self.not_before {
@@ -323,7 +323,7 @@ impl StartCheck {
     }
 
     fn answered_by(&self, peer: NodeId) -> Option<Incarnation> {
-        self.asked.get(peer).copied().flatten()
+        self.asked.get(&peer).copied().flatten()
     }
 
     /// Whether the node verifies its start, and so keeps asking all nodes, even those that have answered. A
@@ -389,11 +389,13 @@ impl StartCheck {
             return self
                 .targets()
                 .into_iter()
-                .filter(|id| !self.respondents.contains(*id) && self.hosts.get(id) != Some(&false))
+                .filter(|id| {
+                    !self.respondents.contains_key(id) && self.hosts.get(id) != Some(&false)
+                })
                 .collect();
         }
         let is_missing = |member: &&Member| {
-            let respondent = self.respondents.get(member.id).map(|it| it.incarnation);
+            let respondent = self.respondents.get(&member.id).map(|it| it.incarnation);
             let has_answered = match newest.is_voter(member.id) {
                 true => respondent.is_some_and(|respondent| member.is(member.id, respondent)),
                 // A learner can be promoted only after the configuration names its incarnation. So a learner

@@ -7,12 +7,12 @@
 //! Raft message contains the sender's incarnation. Meanwhile, the transport accepts any incarnation of the
 //! node.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::{Incarnation, Member, NodeId};
 
 use crate::error::MembershipError;
+use crate::maps::SmallMap;
 use crate::membership::MembershipChange;
 use crate::replica::driver::state::State;
 
@@ -28,7 +28,7 @@ pub(super) struct IncarnationLookup {
     /// id and address.
     pub(super) asked: Vec<Member>,
     /// The incarnation of each node that the leader has heard from.
-    heard: BTreeMap<NodeId, Incarnation>,
+    heard: SmallMap<NodeId, Incarnation>,
     /// When to stop waiting, on the runtime's clock.
     pub(super) until: Duration,
 }
@@ -44,12 +44,12 @@ impl IncarnationLookup {
             Some(Member::new(member.id, address.clone()))
         });
         let until = state.after(HEARD_WITHIN.min(state.options.request_timeout));
-        IncarnationLookup { asked: asked.collect(), change, heard: BTreeMap::new(), until }
+        IncarnationLookup { asked: asked.collect(), change, heard: SmallMap::new(), until }
     }
 
     pub(super) fn heard(&mut self, from: NodeId, incarnation: Incarnation) {
         if self.asked.iter().any(|asked| asked.id == from) {
-            self.heard.entry(from).or_insert(incarnation);
+            self.heard.get_or_insert_with(from, || incarnation);
         }
     }
 

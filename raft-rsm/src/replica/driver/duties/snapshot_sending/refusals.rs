@@ -1,7 +1,7 @@
 //! Followers that have refused a snapshot because of its length. The snapshot is offered again
 //! after a pause, not with each heartbeat.
 
-use std::collections::BTreeMap;
+use crate::maps::SmallMap;
 use std::time::Duration;
 
 use raft_core::{EntryId, NodeId};
@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_mins(1);
 /// each member.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
-    by_peer: BTreeMap<NodeId, Refusal>,
+    by_peer: SmallMap<NodeId, Refusal>,
 }
 
 #[derive(Debug)]

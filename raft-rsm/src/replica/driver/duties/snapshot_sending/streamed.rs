@@ -2,11 +2,11 @@
 //! a snapshot is sent straight from the leader's database. The leader delays the compaction of its log for
 //! these followers. Otherwise its next stub would remove the entries.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::{LogIndex, NodeId};
 
+use crate::maps::SmallMap;
 use crate::replica::driver::state::State;
 
 /// The longest time for which the leader keeps its log for a follower that has received a streamed snapshot.
@@ -14,7 +14,7 @@ const CATCH_UP_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct Streamed {
-    followers: BTreeMap<NodeId, Follower>,
+    followers: SmallMap<NodeId, Follower>,
 }
 
 struct Follower {
