@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::Path;
 use std::process::ExitCode;
 
+use raft_rsm::ClientError;
 use raft_rsm::host::GroupError;
-use raft_rsm::{Cause, ClientError};
 use serde_json::{Value, json};
 
 use crate::node::starting::StartArgs;
@@ -90,7 +90,7 @@ impl From<ClientError> for Failure {
         let is_refused = matches!(
             error,
             ClientError::NotAdmitted { .. } | ClientError::TooLarge { .. } | ClientError::NameTaken
-        ) || matches!(error.cause(), Cause::ManyGroups | Cause::InDatabase);
+        );
         if is_refused { Failure::refused(error) } else { Failure::environment(error) }
     }
 }

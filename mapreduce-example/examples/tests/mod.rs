@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use raft_rsm::{Context, LogIndex, StateMachine, Term};
-use test_support::{Process, ProcessCluster, Ran, act_as_main, eventually};
+use test_support::{Process, ProcessCluster, Ran, act_as_main, wait_until};
 
 use super::{ATTEMPTS_MAX, Attempt, Coordinator, JOBS_MAX, Plan, Query, Response, Step};
 
@@ -95,7 +95,7 @@ fn job_with_killed_worker_equals_a_sequential_run() {
     let count = Process::start(&mut command(&cluster, line));
     let worker = Process::start(&mut command(&cluster, "worker"));
     let writer = thread::spawn(|| File::options().write(true).open(pipe).unwrap());
-    eventually("the worker's read", || writer.is_finished().then_some(()));
+    wait_until("the worker's read", || writer.is_finished());
     worker.signal("KILL");
     assert_eq!(worker.end().code, None);
     assert!(!dir.join("words").exists());

@@ -333,11 +333,8 @@ impl super::Client<()> {
                 && let Err(tally) = router.shared_poll(&mut seen, ends_at).await
                 && (tally.disagreement().is_some() || router.time_until(ends_at).is_zero())
             {
-                let Reason { cause, text } = tally.problem(Some(to));
-                return Err(match cause == crate::Cause::Busy {
-                    true => crate::transport::CallError::busy(to, &text),
-                    false => crate::transport::CallError::NotSent { to, reason: text },
-                });
+                let reason = tally.problem(Some(to)).text;
+                return Err(crate::transport::CallError::NotSent { to, reason });
             }
             let answer = router.connector.call(to, request, router.time_until(ends_at)).await;
             answer.inspect(|_| router.stay_with(to))

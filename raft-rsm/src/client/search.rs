@@ -54,7 +54,7 @@ pub(super) struct Search {
     /// The nodes of this attempt, sorted.
     nodes: Vec<NodeId>,
     /// Set as soon as a call may have taken effect. It holds the reason why the outcome is unknown.
-    maybe: Option<String>,
+    maybe: Option<Reason>,
     /// The nodes that cannot read the request, each with its error.
     incompatible: SmallMap<NodeId, ClientError>,
     /// The nodes that were unreachable in this attempt.
@@ -114,12 +114,18 @@ impl Search {
     ) -> Result<Answered<Bytes>, ClientError> {
         match (result, self.maybe) {
             (Ok(response), maybe) => Ok(Answered { response, resent: maybe.is_some() }),
-            (Err(_), Some(reason)) => Err(ClientError::Maybe {
-                reason: match self.busy {
-                    Some(busy) => format!("{}; another call: {reason}", busy.text),
+            (Err(_), Some(reason)) => {
+                let reason = match self.busy {
+                    Some(busy) => Reason::join([busy, reason.after("another call: ")]),
                     None => reason,
-                },
-            }),
+                };
+                Err(match self.plan.after_maybe {
+                    AfterMaybe::AskAgain => reason.unavailable(),
+                    AfterMaybe::GiveUp | AfterMaybe::SendAgain => {
+                        ClientError::Maybe { reason: reason.text }
+                    }
+                })
+            }
             (Err(error), None) => Err(error),
         }
     }
@@ -172,7 +178,7 @@ impl Search {
                 self.retry(obstacle, now, cache)
             }
             Outcome::Maybe { reason, is_answer } => {
-                self.maybe = Some(reason.text.clone());
+                self.maybe = Some(reason.clone());
                 cache.forget(node, &self.nodes);
                 if is_answer {
                     self.route.attempted_by(node);
@@ -180,7 +186,7 @@ impl Search {
                 self.route.silent = Some(node);
                 match self.plan.after_maybe {
                     AfterMaybe::GiveUp => Err(ClientError::Maybe { reason: reason.text }),
-                    AfterMaybe::SendAgain => self.move_on(),
+                    AfterMaybe::SendAgain | AfterMaybe::AskAgain => self.move_on(),
                 }
             }
             Outcome::Incompatible(error) => {
@@ -225,7 +231,9 @@ impl Search {
         let busy = self.busy.get_or_insert_with(cluster_is_busy);
         let latest = latest.filter(|latest| *latest != *busy);
         let latest = latest.map(|latest| latest.after("the client's latest call: "));
-        Reason::join([busy.clone()].into_iter().chain(latest)).unavailable()
+        Cause::Busy
+            .because(Reason::join([busy.clone()].into_iter().chain(latest)).text)
+            .unavailable()
     }
 
     /// Continues at `node`, because other operations have found it while this one waited.

@@ -87,25 +87,3 @@ impl HostMessage {
         Some((stamp, HostMessage::Signal { group: GroupId(*reception), signal, priority }))
     }
 }
-
-#[test]
-fn host_messages_have_their_documented_form() {
-    let group = GroupId(9);
-    let epoch = |run, number| Epoch { run, number };
-    let stamp = Stamp { from: epoch(11, 12), to: epoch(13, 14), notices: 15 };
-    let promise = HostMessage::Signal { group, signal: Signal::Promise(Term(3)), priority: 4 };
-    for (message, kind, reception, rest) in [
-        (HostMessage::Beat { hears: true, is_full: false }, 1, 1, &[0, 1][..]),
-        (HostMessage::Beat { hears: true, is_full: true }, 1, 1, &[1, 1]),
-        (promise, 2, 9, &[3, 4]),
-        (HostMessage::Signal { group, signal: Signal::Notice, priority: 0 }, 3, 9, &[]),
-        (HostMessage::Tombstone(group), 4, 9, &[]),
-    ] {
-        let status = |held| SnapshotStatus::Continue { reception, offset: 15, held };
-        let whole = status([&[11, 12, 13, 14], rest].concat());
-        assert_eq!(HostMessage::from_fields(kind, &whole), Some((stamp, message)));
-        assert_eq!(HostMessage::from_fields(TRANSFER_MIN, &whole), None);
-        assert_eq!(HostMessage::from_fields(kind, &status(vec![11, 12, 13])), None);
-        assert_eq!(message.to_fields(stamp), (kind, whole));
-    }
-}

@@ -29,16 +29,17 @@ pub enum Cause {
     OtherProgram,
     /// The node cannot decode the command or the query.
     OtherTypes,
+    /// The process at the address is not the wanted node, or refuses this side's id or version. For example, it has
+    /// another id, or speaks HTTP.
+    WrongAddress,
     /// The node is overloaded, or has reached its limit of connections or of requests.
     Busy,
-    /// The process at the address is not the wanted node. For example, it has another id, or speaks HTTP.
-    WrongAddress,
     /// The process is a host of many groups, and the request names none of them.
     ManyGroups,
-    /// The node belongs to another cluster.
-    OtherCluster,
     /// One side refuses the other's certificate, or only one side uses TLS.
     TlsRefusal,
+    /// The node belongs to another cluster.
+    OtherCluster,
 }
 
 /// A clause of an error message, with its cause.

@@ -213,7 +213,10 @@ impl HostClient {
                     // be reachable again by now, and may have an outdated replica. `is_left_over` below can
                     // detect an outdated replica only from its status.
                     (Some(problem), None) => {
-                        return Err(GroupError::unavailable(format!("group {id}: {problem}")));
+                        return Err(GroupError::Unavailable(
+                            format!("group {id}: {problem}"),
+                            problem.cause(),
+                        ));
                     }
                     (None, _) => {
                         let join =
@@ -239,7 +242,9 @@ impl HostClient {
             // there for its whole deadline.
             group.remember_leader(leader);
             let changed = group.change_membership(&change, self.options.deadline).await;
-            changed.map_err(|error| GroupError::unavailable(format!("group {id}: {error}")))?;
+            changed.map_err(|error| {
+                GroupError::Unavailable(format!("group {id}: {error}"), error.cause())
+            })?;
             replicas.retain(|host, _| !hosts.contains(host));
             if !replicas.is_empty() {
                 let at = self.committed_entry(id, &target).await?;

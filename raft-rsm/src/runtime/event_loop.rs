@@ -58,10 +58,10 @@ const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
 /// The pause before the next attempt to start the standby thread.
 const STANDBY_AGAIN: Duration = Duration::from_secs(1);
 
-/// The maximum number of passes over the ready tasks in one iteration, and again after its lone write. Without this
-/// limit, tasks that are always ready would starve the sockets and timers. The passes must suffice to take a
+/// The maximum number of sweeps over the ready tasks in one iteration, and again after its lone write. Without this
+/// limit, tasks that are always ready would starve the sockets and timers. The sweeps must suffice to take a
 /// message from its reader through the driver to its writer, which yields once.
-const PASSES_MAX: usize = 5;
+const SWEEPS_MAX: usize = 5;
 
 /// A runtime whose tasks share one thread. That thread and the standby thread run only while the loop has
 /// tasks.
@@ -336,7 +336,7 @@ impl Shared {
         threads: Threads,
     ) -> Option<MutexGuard<'s, State>> {
         let uses_threads = threads == Threads::Separate;
-        for _ in 0..PASSES_MAX {
+        for _ in 0..SWEEPS_MAX {
             // Take the tasks from the queue one at a time. If a task blocks, the others are then still in the
             // queue, where the standby thread can find them.
             for _ in 0..state.ready.len() {

@@ -287,13 +287,13 @@ mod tests {
                 Pin::new(&mut sleep).poll(&mut Context::from_waker(Waker::noop())).is_pending()
             );
             let waits = || lock(&timer.state).waits_until == sleep.wake_at;
-            test_support::eventually("the wait", || waits().then_some(()));
+            test_support::wait_until("the wait", waits);
             if is_sleep_last {
                 drop((timer, sleep))
             } else {
                 drop((sleep, timer))
             }
-            test_support::eventually("the end", || (shared.strong_count() == 0).then_some(()));
+            test_support::wait_until("the end", || shared.strong_count() == 0);
         }
     }
 

@@ -12,7 +12,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `empty.rs` | how an empty node answers the other nodes |
-//! | `poll.rs` | one poll of questions to the other nodes |
+//! | `poll.rs` | asks each other node once |
 //! | `decision.rs` | the rules that turn a poll's answers into a decision |
 //! | `rejoin.rs` | asks the leader to replace the node's former incarnation with the new one |
 //! | `claims.rs` | detects that the node has founded a cluster alone, although it is a member of another cluster |

@@ -60,7 +60,7 @@ impl Recovery {
     ///
     /// # Errors
     /// - [`StorageError::InUse`] if the node is running.
-    /// - [`StorageError::Refused`] if the directory holds no data to start a cluster with.
+    /// - [`StorageError::Unsuitable`] or [`StorageError::Refused`] if the directory holds no data to start a cluster with.
     /// - [`StorageError::Damaged`] if a file is damaged, or a backup is incomplete.
     pub async fn open(
         dir: impl Into<PathBuf>,

@@ -85,7 +85,7 @@ fn node_reaches_only_the_named_member_of_its_cluster() {
     };
     // These are more dials than a node allows at once, so each one must free its place.
     for _ in 0..20 {
-        eventually("node 2", || reaches(Member::new(NodeId(2), site.address(2))).then_some(()));
+        wait_until("node 2", || reaches(Member::new(NodeId(2), site.address(2))));
     }
     assert!(!reaches(Member::of_incarnation(NodeId(2), Incarnation(7), site.address(2))));
     assert!(!reaches(Member::new(NodeId(3), site.address(3))));

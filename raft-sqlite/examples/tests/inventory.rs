@@ -20,7 +20,7 @@ use raft_sim::{Operation, Random, Requests, Simulation};
 use raft_sqlite::Sqlite;
 use raft_sqlite::rusqlite::types::Value;
 use raft_sqlite::rusqlite::{Connection, OpenFlags};
-use test_support::{ProcessCluster, Ran, TIME_LIMIT, act_as_main, eventually};
+use test_support::{ProcessCluster, Ran, TIME_LIMIT, act_as_main, eventually, wait_until};
 
 use crate::{Command, Inventory, Query};
 
@@ -130,7 +130,7 @@ fn killed_nodes_lose_and_double_no_command() {
     };
     let more_commands = || {
         let goal = shipped.load(Ordering::Relaxed) + 300;
-        eventually("further commands", || (shipped.load(Ordering::Relaxed) >= goal).then_some(()));
+        wait_until("further commands", || shipped.load(Ordering::Relaxed) >= goal);
     };
     thread::scope(|scope| {
         scope.spawn(|| block_on(join_all((0..16).map(load))));

@@ -13,7 +13,7 @@ use raft_rsm::storage::{Inspection, Recovered, Recovery, StorageError};
 use raft_rsm::{Begin, Consistency, NodeId, StopReason, block_on};
 use raft_sqlite::rusqlite::{Connection, OpenFlags};
 use test_cluster::{Kind, Site};
-use test_support::{Ran, assert_contains, eventually, skip};
+use test_support::{Ran, assert_contains, eventually, skip, wait_until};
 
 use crate::{Machine, REPORT, rows};
 
@@ -159,7 +159,7 @@ fn commands_and_queries_go_on_during_a_report() {
     std::thread::scope(|scope| {
         let report =
             scope.spawn(|| block_on(site.nodes[&1].query(format!("{COUNT}\n-- wait\n{COUNT}"))));
-        eventually("the report", || (*REPORT.0.lock().unwrap() == 1).then_some(()));
+        wait_until("the report", || *REPORT.0.lock().unwrap() == 1);
         for count in 6..=60 {
             site.add(count..=count);
             for consistency in [Consistency::Stale, Consistency::Lease, Consistency::Linearizable] {

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::{env, fs};
 
 use raft_rsm::{ProposeError, block_on};
-use test_support::{Ran, eventually, skip};
+use test_support::{Ran, skip, wait_until};
 
 use crate::cluster::{Notes, new_cluster};
 
@@ -43,7 +43,7 @@ fn on_small_disk() {
     // The command is short, so only the database finds the disk full.
     let large = "CREATE TABLE large AS SELECT zeroblob(5 * 1024 * 1024) AS content";
     assert_eq!(block_on(raft.propose(large.to_owned())), Ok(Ok(String::new())));
-    eventually("a full disk", || raft.status().disk_full.then_some(()));
+    wait_until("a full disk", || raft.status().disk_full);
     assert_eq!(block_on(raft.propose("SELECT 1".to_owned())), Err(ProposeError::DiskFull));
     let length = "SELECT length(content), (SELECT count(*) FROM notes) FROM large";
     assert_eq!(block_on(raft.query(length.to_owned())), Ok(Ok("5242880|3".to_owned())));

@@ -8,7 +8,7 @@ use raft_rsm::{Begin, Context, QueryError, Raft, block_on};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use test_cluster::{Kind, Site, connect_options};
-use test_support::{eventually, wait_until};
+use test_support::wait_until;
 
 use crate::rows;
 
@@ -85,9 +85,9 @@ fn query_ends_when_its_client_disconnects() {
         let client =
             connect_options(list).deadline(HOUR).call_timeout(HOUR).connect::<Sqlite<Search>>();
         let mut query = client.query(&Some(1)).boxed();
-        eventually("the query", || {
+        wait_until("the query", || {
             assert!((&mut query).now_or_never().is_none());
-            (RUNNING[1].load(Ordering::Relaxed) == 1).then_some(())
+            RUNNING[1].load(Ordering::Relaxed) == 1
         });
         drop(query);
         drop(client);

@@ -17,7 +17,7 @@ use raft_rsm::{
     Begin, Client, ClientOptions, Cluster, ClusterId, ConnectOptions, NodeId, Options, Raft,
     Runtime, ServeError, ServeOptions, StopReason, block_on,
 };
-use test_support::{TIME_LIMIT, eventually, free_address, free_members, short_or_long};
+use test_support::{TIME_LIMIT, eventually, free_address, free_members, short_or_long, wait_until};
 
 use crate::hosts::Sum;
 use crate::logs::{count_lines, has_line, record_logs};
@@ -313,7 +313,7 @@ impl Trial {
     }
 
     fn request(&self, what: &str, mut succeeds: impl FnMut() -> bool) {
-        eventually(what, || (succeeds() || !self.must_work).then_some(()));
+        wait_until(what, || succeeds() || !self.must_work);
     }
 }
 

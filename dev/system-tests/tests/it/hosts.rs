@@ -13,7 +13,7 @@ use raft_rsm::storage::Inspection;
 use raft_rsm::testing::Counter;
 use raft_rsm::{Begin, Cluster, ClusterId, Context, NodeId, StateMachine, block_on};
 use test_cluster::{CLUSTER, Kind, assert_fails, connect_options, node_ids, snapshots_of};
-use test_support::{copy_dir, eventually};
+use test_support::{copy_dir, eventually, wait_until};
 
 pub(crate) const ONE: GroupId = GroupId(1);
 pub(crate) const TWO: GroupId = GroupId(2);
@@ -167,7 +167,7 @@ fn returning_host_gets_its_share_of_the_leaders() {
     (0..9).for_each(|group| _ = site.add(GroupId(group), 1));
     site.start(3);
     let leaders = || BTreeSet::from_iter(site.hosts[&1].groups().iter().filter_map(|it| it.leader));
-    eventually("leaders on all hosts", || (leaders().len() == 3).then_some(()));
+    wait_until("leaders on all hosts", || leaders().len() == 3);
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn move_refuses_a_group_that_an_old_copy_leads_too() {
     }
     let brief = site.connect_options().deadline(Duration::from_secs(1)).connect_hosts();
     let refusal = || block_on(brief.place(ONE, &node_ids(&[1]))).unwrap_err().to_string();
-    eventually("the reason", || refusal().contains("both lead").then_some(()));
+    wait_until("the reason", || refusal().contains("both lead"));
     site.wait_for_sum(ONE, 2, 5);
 }
 
@@ -263,7 +263,7 @@ fn files_of_a_moved_replica_vanish_when_its_work_ends() {
     block_on(site.host_client.place(ONE, &node_ids(&[2]))).unwrap();
     assert!(folder.exists());
     drop(gate);
-    eventually("the removal", || (!folder.exists()).then_some(()));
+    wait_until("the removal", || !folder.exists());
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn hanging_or_panicking_machine_stops_no_other_group() {
     thread::scope(|scope| {
         let _closed = GATE.write();
         scope.spawn(|| site.add(ONE, HANG));
-        eventually("the command", || HANGS.load(Ordering::Relaxed).then_some(()));
+        wait_until("the command", || HANGS.load(Ordering::Relaxed));
         block_on(site.host_client.group::<Sum>(TWO).propose(&PANIC)).unwrap_err();
         let problem = || site.hosts[&1].groups().remove(1).problem;
         eventually("the panic", || problem().filter(|it| it.contains("a planned panic")));
@@ -473,7 +473,7 @@ fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
     for group in groups {
         let replica = site.hosts[&1].group::<Sum>(group).unwrap();
         let last = site.hosts[&2].group::<Sum>(group).unwrap().status().commit;
-        eventually("the catch-up", || (replica.status().applied >= last).then_some(()));
+        wait_until("the catch-up", || replica.status().applied >= last);
     }
     eventually("sleep with host 1", || all_sleep(&site));
     assert_fails(site.create(GroupId(u64::MAX), &[1]), "is reserved");
@@ -483,15 +483,15 @@ fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
 fn removed_log_stops_all_replicas_even_in_their_sleep() {
     let site = started(3);
     (0..6).for_each(|group| site.create(GroupId(group), &[1, 2, 3]).unwrap());
-    eventually("sleep", || (site.hosts[&1].status().asleep == 6).then_some(()));
+    wait_until("sleep", || site.hosts[&1].status().asleep == 6);
     fs::remove_dir_all(site.path("1/shared/log")).unwrap();
     let status =
         eventually("the stop", || Some(site.hosts[&1].status()).filter(|it| it.problems == 6));
     assert!(status.failure.unwrap().contains("removed or renamed"));
     assert_eq!(status.attention.len(), 6);
-    eventually("other leaders", || {
+    wait_until("other leaders", || {
         let leaders = site.hosts[&2].status().leaders;
-        (leaders.values().sum::<usize>() == 6 && !leaders.contains_key(&NodeId(1))).then_some(())
+        leaders.values().sum::<usize>() == 6 && !leaders.contains_key(&NodeId(1))
     });
     assert_fails(site.hosts[&1].group::<Sum>(GroupId(9)), "no replica");
 }

@@ -9,7 +9,7 @@ use raft_rsm::raft_core::Member;
 use raft_rsm::storage::StorageError;
 use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, Role, ServeError, block_on};
 use test_cluster::{Command, Counter, Kind};
-use test_support::{copy_dir, eventually, free_address};
+use test_support::{copy_dir, eventually, free_address, wait_until};
 
 use crate::logs::{has_line, record_logs};
 
@@ -84,7 +84,7 @@ fn join(site: &mut Site, ids: &[u64]) {
 }
 
 fn wait_for_line(id: u64, text: &str) {
-    eventually(text, || has_line(&[text, &format!("node={id} ")]).then_some(()));
+    wait_until(text, || has_line(&[text, &format!("node={id} ")]));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn moved_cluster_stays_apart_from_its_returning_original() {
     for node in moved.nodes.values() {
         let dials = || node.metrics().transport.unwrap().failed_dials;
         let before = dials();
-        eventually("more dials", || (dials() >= before + 2).then_some(()));
+        wait_until("more dials", || dials() >= before + 2);
     }
     assert_eq!(site.nodes[&c].status().leader, None);
 

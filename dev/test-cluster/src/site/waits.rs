@@ -2,7 +2,7 @@
 
 use raft_rsm::host::{Concern, Host};
 use raft_rsm::{Raft, Role, StateMachine, Status, StopReason, block_on};
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use super::{GROUP, Site};
 
@@ -98,7 +98,7 @@ fn leader_among(replicas: &[Raft<()>]) -> u64 {
 
 #[track_caller]
 fn wait_for(replicas: &[Raft<()>], condition: &dyn Fn(&Status) -> bool) {
-    eventually("the status", || replicas.iter().all(|it| condition(&it.status())).then_some(()));
+    wait_until("the status", || replicas.iter().all(|it| condition(&it.status())));
 }
 
 #[track_caller]
@@ -113,7 +113,7 @@ fn wait_for_voters(replicas: &[Raft<()>]) {
 
 #[track_caller]
 fn stop_reason(replica: &Raft<()>) -> StopReason {
-    eventually("the stop of a replica", || (!replica.status().running).then_some(()));
+    wait_until("the stop of a replica", || !replica.status().running);
     block_on(replica.stopped())
 }
 

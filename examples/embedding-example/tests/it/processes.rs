@@ -114,7 +114,7 @@ impl Load {
 
     fn goes_on(&self) {
         let goal = self.acknowledged.load(Relaxed) + 20;
-        eventually("more commands", || (self.acknowledged.load(Relaxed) >= goal).then_some(()));
+        wait_until("more commands", || self.acknowledged.load(Relaxed) >= goal);
     }
 }
 

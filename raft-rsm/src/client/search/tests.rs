@@ -88,3 +88,13 @@ fn denials_end_the_search_only_if_they_last() {
     let ends = [0, 0, 0, 2, 3].map(|at| next(&mut search, retry(Obstacle::Denied), at).is_err());
     assert_eq!(ends, [false, false, false, false, true]);
 }
+
+#[test]
+fn query_is_busy_although_another_call_was_lost() {
+    let mut search = search(AfterMaybe::AskAgain);
+    next(&mut search, Outcome::Retry(Obstacle::Busy, cluster_is_busy()), 0).unwrap();
+    next(&mut search, lost(), 0).unwrap();
+    let timed_out = search.time_out(None);
+    let error = search.end(Err(timed_out)).unwrap_err();
+    assert!(error.is_busy() && !error.may_take_effect(), "{error}");
+}

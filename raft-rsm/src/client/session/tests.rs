@@ -185,9 +185,7 @@ fn session_closes_itself_after_its_last_future() {
     let last = session.clone().propose(&20);
     drop(session);
     assert_eq!(crate::block_on(last), Ok(2));
-    test_support::eventually("the end of the client", || {
-        (Arc::strong_count(&node) == 1).then_some(())
-    });
+    test_support::wait_until("the end of the client", || Arc::strong_count(&node) == 1);
     let replica = lock(&node.0);
     assert_eq!((replica.opened, replica.sessions.usage().sessions), (1, 0));
 }

@@ -142,9 +142,10 @@ impl HostClient {
             };
             reserved.retain(|it| first.member(it.member.id).is_some_and(votes));
         } else if let Some((host, problem)) = silent.pop_first().filter(|_| has_moved) {
-            return Err(GroupError::unavailable(format!(
-                "group {id} may have moved to host {host}: {problem}"
-            )));
+            return Err(GroupError::Unavailable(
+                format!("group {id} may have moved to host {host}: {problem}"),
+                problem.cause(),
+            ));
         }
         Ok(())
     }

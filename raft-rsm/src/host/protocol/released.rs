@@ -7,8 +7,7 @@ use raft_core::{EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
 use crate::ClusterId;
 use crate::codec::host_message::HostMessage;
-use crate::codec::released::{assert_same_bytes, configuration};
-use crate::codec::wire::encode_packet;
+use crate::codec::released::{assert_same_bytes, configuration, round_trip};
 use crate::host::groups::record::Tombstone;
 use crate::host::protocol::{Answer, Change, Outcome, Request, Reservation, Terms, Upload, encode};
 use crate::host::status::details::{Concern, Details};
@@ -175,7 +174,7 @@ fn host_messages_have_the_bytes_of_the_previous_release() {
         ("changes", changes()),
         ("answers", outcomes().iter().map(|outcome| encode(outcome, &[])).collect()),
         ("the status of a host", statuses.into()),
-        ("messages between hosts", host_messages().iter().map(encode_packet).collect()),
+        ("messages between hosts", round_trip(host_messages())),
         ("the group of these messages", vec![GroupId::HOST.0.to_le_bytes().to_vec().into()]),
     ];
     assert_same_bytes(include_str!("released.txt"), &sections);

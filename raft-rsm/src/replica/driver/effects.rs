@@ -47,7 +47,7 @@ impl Driver {
     /// `Report::Applied`, taking them here saves a further pass.
     fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
         // Committed entries in the core, or delayed proposals, may be waiting for this `Report::Applied`.
-        // Taking the report here would not pass them on, because only a whole pass does that. So if such
+        // Taking the report here would not hand them on, because only a whole pass does that. So if such
         // entries or proposals exist, the report stays queued, and causes another pass.
         let is_awaited =
             self.state.queued < self.state.node.commit() || self.backpressure.load().count > 0;

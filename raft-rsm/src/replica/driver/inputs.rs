@@ -1,4 +1,4 @@
-//! Phase 1 of a pass: passes the inputs to the core. The inputs are the time, the I/O results, the applier's
+//! Phase 1 of a pass: gives the inputs to the core. The inputs are the time, the I/O results, the applier's
 //! reports and the packets. Raft gets an input through the `Node::step` in its branch here. The calls of
 //! `duties` tell the background jobs of the input (`duties/events.rs`).
 //!

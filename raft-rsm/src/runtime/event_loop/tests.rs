@@ -183,7 +183,7 @@ fn standby_thread_starts_after_a_failed_attempt() {
     let other = event_loop.clone();
     let blocked = spawn(&event_loop, async move {
         // The loop runs the task a few times in one iteration, and tries again before the next iteration.
-        for _ in 0..PASSES_MAX {
+        for _ in 0..SWEEPS_MAX {
             yield_now().await;
         }
         spawn(&other, async move { sender.send(7) });

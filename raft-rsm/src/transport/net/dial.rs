@@ -19,7 +19,7 @@ use super::reader::{FrameReader, ReadError};
 use super::runs::RunId;
 use super::security::{DenialKind, MaybeTls, one_line};
 use super::socket::{Socket, is_disconnection};
-use crate::codec::refusal::{CONNECTOR_STOPS, NO_TLS, REFUSED, requires_tls};
+use crate::codec::refusal::{CONNECTOR_STOPS, MEANT_FOR, NO_TLS, REFUSED, requires_tls};
 use crate::runtime::within;
 use crate::{Identity, with_causes};
 
@@ -75,9 +75,7 @@ impl DialError {
     /// Creates the error for a connection that was meant for `to`, but has reached `found`.
     pub(crate) fn misdirected(address: &str, found: Identity, to: &str) -> DialError {
         let Identity { cluster, node, .. } = found;
-        let text = format!(
-            "{address} is node {node} of cluster {cluster}, but the connection was meant for {to}"
-        );
+        let text = format!("{address} is node {node} of cluster {cluster}, {MEANT_FOR} {to}");
         DialError(Failure::Refused(Refusal::WrongNode), text)
     }
 

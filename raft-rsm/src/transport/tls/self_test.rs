@@ -1,4 +1,4 @@
-//! Tests one version of the TLS files in a *self-test*: this side performs a handshake with itself, in memory. The
+//! The *self-test* of one version of the TLS files: this side performs a handshake with itself, in memory. The
 //! result shows how any peer or client with the same `ca.crt` and `ca.crl` will treat the certificate.
 
 use std::net::Ipv4Addr;

@@ -12,7 +12,7 @@ use raft_rsm::raft_core::{
 use raft_rsm::storage::{MemoryStorage, SnapshotReader, SnapshotWriter, StorageError};
 use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::{Storage, block_on};
-use test_support::eventually;
+use test_support::wait_until;
 
 use super::planted;
 
@@ -107,7 +107,7 @@ impl Faulty {
         let first = write.entries.first().map(|entry| entry.id.index).filter(|it| *it <= last);
         if let Some(first) = first.filter(|_| missed_reads.load(Relaxed) == 0) {
             truncated_from.store(first.0, Relaxed);
-            eventually("a read", || (missed_reads.load(Relaxed) > 0).then_some(()));
+            wait_until("a read", || missed_reads.load(Relaxed) > 0);
             truncated_from.store(0, Relaxed);
         }
     }

@@ -4,7 +4,7 @@ use std::fs;
 
 use raft_rsm::{NodeId, Role, block_on};
 use test_cluster::Kind;
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use super::ledger::LARGE;
 use super::ledger::Program::{self, First, Reworded, Stricter};
@@ -29,9 +29,9 @@ fn after_a_stricter_node_3(mut site: Site) -> Site {
 
 fn outvote_node_3(site: &Site) {
     site.add(LARGE);
-    eventually("a verdict", || {
+    wait_until("a verdict", || {
         site.compare();
-        (!site.nodes[&3].status().running).then_some(())
+        !site.nodes[&3].status().running
     });
     site.diverges(3);
 }

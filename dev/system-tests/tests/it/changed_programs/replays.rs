@@ -6,7 +6,7 @@ use std::fs;
 use raft_rsm::storage::Inspection;
 use raft_rsm::{StopReason, block_on};
 use test_cluster::{Kind, assert_fails};
-use test_support::eventually;
+use test_support::wait_until;
 
 use super::ledger::Program::{self, First, Panicking, Reworded, Stricter, Unordered};
 use super::ledger::{LARGE, Ledger, Phase, moved};
@@ -237,7 +237,7 @@ fn moved_variant_in_the_snapshot_is_refused() {
     assert_fails(Inspection::of(&site.path(1)).unwrap().try_restore(changed()), MOVED);
     for _ in 0..2 {
         let node = block_on(site.serve_options(1).serve(changed())).unwrap();
-        eventually("the stop", || (!node.status().running).then_some(()));
+        wait_until("the stop", || !node.status().running);
         let reason = block_on(node.stopped());
         assert_matches!(&reason, StopReason::Unreadable { problem } if problem.contains(MOVED));
         block_on(node.shutdown());

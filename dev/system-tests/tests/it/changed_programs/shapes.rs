@@ -11,7 +11,7 @@ use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovery, Restore};
 use raft_rsm::{ClientError, NodeId, StopReason, block_on};
 use test_cluster::{GROUP, Kind, assert_fails};
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use super::ledger::Program::First;
 use super::ledger::{Ledger, Phase, moved};
@@ -138,7 +138,7 @@ fn restored_node_refuses_a_moved_variant_in_the_snapshot() {
     let node = restored(&site.path("backup"), false);
     let changed = Ledger::<Phase, _>::new(First, moved::Phase::Sold, false);
     let node = block_on(node.serve_options(1).serve(changed)).unwrap();
-    eventually("the stop", || (!node.status().running).then_some(()));
+    wait_until("the stop", || !node.status().running);
     let reason = block_on(node.stopped());
     assert_matches!(&reason, StopReason::Unreadable { problem } if problem.contains(MOVED));
 }

@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 use raft_rsm::storage::Inspection;
 use raft_rsm::{Consistency, Options, StopReason, block_on, with_causes};
 use test_cluster::Kind;
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use super::ledger::{Ledger, Phase, Program};
 
@@ -113,7 +113,7 @@ impl Steps for Site {
     #[track_caller]
     fn diverges(&self, id: u64) {
         if self.kind() == Kind::Hosts {
-            eventually("the stop", || self.problem(id).contains("has diverged").then_some(()));
+            wait_until("the stop", || self.problem(id).contains("has diverged"));
         } else {
             assert_matches!(self.stop_reason(id), StopReason::Diverged { .. });
         }

@@ -6,7 +6,7 @@ use futures::{FutureExt, StreamExt};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::{MembershipChange, NodeId, Raft, Status, block_on};
 use test_cluster::{Ahead, Elections};
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use super::pipes::Pipes;
 use super::sum::{Site, Sum, Sums, address, members, on_pipes, stopped};
@@ -54,7 +54,7 @@ fn leader_reports_a_member_that_falls_silent_and_returns() {
 
     expect_event(&leader, || site.start(3), |status| status.silent.is_empty());
     eventually("the log of node 3", || follower(three).filter(|it| it.matched >= up.matched));
-    eventually("a follower", || block_on(site.nodes[&2].followers()).is_empty().then_some(()));
+    wait_until("a follower", || block_on(site.nodes[&2].followers()).is_empty());
 }
 
 #[test]
@@ -76,6 +76,6 @@ fn log_lines_of_a_node_are_in_its_span() {
     site.start(ID);
     site.add_at(ID);
     for message in ["starting", "role=Leader", "takes part in the cluster"] {
-        eventually(message, || has_line(&["node{id=27182}", message]).then_some(()));
+        wait_until(message, || has_line(&["node{id=27182}", message]));
     }
 }

@@ -44,7 +44,7 @@ fn only_the_principal_of_a_node_takes_part_in_raft() {
             options.streams(pipes.server(&address(id), Some(principal)))
         });
         (1..=2).for_each(|id| site.begin(id, Begin::Anew));
-        test_support::eventually("a refusal", || has_line(&["refused", &name]).then_some(()));
+        test_support::wait_until("a refusal", || has_line(&["refused", &name]));
         assert_eq!(site.nodes[&1].status().leader, None);
     }
 }

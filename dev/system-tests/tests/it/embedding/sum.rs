@@ -10,7 +10,7 @@ use raft_rsm::{
     Status, block_on,
 };
 use test_cluster::{Kind, connect_options, snapshots_of};
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 use super::pipes::Pipes;
 
@@ -156,10 +156,10 @@ impl Sums for Site {
     fn compact(&self) {
         let statuses = || Vec::from_iter(self.nodes.values().map(Raft::status));
         let last = statuses().iter().map(|status| status.last.index).max();
-        eventually("a compaction", || {
+        wait_until("a compaction", || {
             self.add_at(statuses()[0].id.0);
             let is_compacted = |status: &Status| status.snapshot.map(|it| it.index) > last;
-            statuses().iter().all(is_compacted).then_some(())
+            statuses().iter().all(is_compacted)
         });
     }
 

@@ -5,7 +5,7 @@ use std::assert_matches;
 use futures::StreamExt;
 use raft_rsm::{Consistency, NodeId, ProposeError, QueryError, block_on};
 use test_cluster::{Kind, assert_fails};
-use test_support::eventually;
+use test_support::wait_until;
 
 use super::hub::{Fault, Hub};
 use super::sum::{Site, Sum, members};
@@ -26,9 +26,9 @@ fn stopped(kind: Kind) -> Site {
 fn compact(site: &Site, id: u64) {
     for _ in 0..3 {
         let before = site.nodes[&id].status().snapshot;
-        eventually("a snapshot", || {
+        wait_until("a snapshot", || {
             assert_eq!(site.propose_at(1, &1), site.proposed());
-            (site.nodes[&id].status().snapshot > before).then_some(())
+            site.nodes[&id].status().snapshot > before
         });
     }
 }

@@ -13,7 +13,7 @@ use raft_rsm::storage::Inspection;
 use raft_rsm::transport::Streams;
 use raft_rsm::{Context, NodeId, StateMachine, block_on};
 use test_cluster::{Ahead, CLUSTER, assert_fails, node_ids, snapshots_of};
-use test_support::{eventually, free_address};
+use test_support::{eventually, free_address, wait_until};
 
 use super::{Groups, ONE, PANIC, Site, Sum, TWO, started, stopped};
 use crate::embedding::pipes::Pipes;
@@ -54,7 +54,7 @@ fn replace_third_host(site: &mut Site, start: impl FnOnce(&mut Site)) -> HostOpt
 }
 
 fn wait_for_report_of_successor(site: &Site) {
-    eventually("the contact", || site.hosts[&3].status().without_contact.is_empty().then_some(()));
+    wait_until("the contact", || site.hosts[&3].status().without_contact.is_empty());
     eventually("the report", || {
         site.hosts[&4].status().waits_for.filter(|it| it.contains("stop one of the two"))
     });
@@ -97,7 +97,7 @@ fn replaced_host_that_returns_finds_its_successor_after_a_failed_call() {
     // The leader removes the learner again as soon as it hears the successor, which may be too soon for a poll.
     let is_refused =
         || site.hosts[&4].status().waits_for.is_some_and(|it| it.contains("which still runs"));
-    eventually("the learner", || (!members().learners().is_empty() || is_refused()).then_some(()));
+    wait_until("the learner", || !members().learners().is_empty() || is_refused());
     *cut_off.lock().unwrap() = None;
     wait_for_report_of_successor(&site);
 }
@@ -119,7 +119,7 @@ fn host_repairs_a_lost_sector() {
     assert!(stopped.verify(ONE).unwrap().damage.is_some());
     drop(stopped);
     site.start(1);
-    eventually("readiness", || site.hosts[&1].status().waits_for.is_none().then_some(()));
+    wait_until("readiness", || site.hosts[&1].status().waits_for.is_none());
     [ONE, TWO].into_iter().for_each(|group| site.wait_for_sum(group, 1, 30));
 }
 
@@ -299,7 +299,7 @@ fn program_learns_of_each_step_of_its_replicas() {
     site.start_host(2, |it| with_engine(it, &Engine::default()));
     leave_and_return(&site);
     block_on(site.host_client.destroy(ONE)).unwrap();
-    eventually("all events", || (events.lock().unwrap().len() == 6).then_some(()));
+    wait_until("all events", || events.lock().unwrap().len() == 6);
     assert_eq!(*events.lock().unwrap(), [Creating, Started, Deleted].repeat(2));
     assert_fails(site.create(TWO, &[1]), "`on_replica` has panicked");
 }

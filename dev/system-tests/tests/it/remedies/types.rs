@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use test_cluster::{Kind, snapshots_of};
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 /// The commands and responses of one release. All releases have the same default command.
 trait Release:
@@ -102,9 +102,9 @@ fn fail_upgrade<Old: Release, New: Release>(old: &mut Site<Old>) -> String {
     old.stop(1);
     let mut new = old.for_program(|_| List::<New>(Vec::new()));
     let stopped = start(&mut new, 1).map(|()| {
-        eventually("the stop", || {
+        wait_until("the stop", || {
             let _ = propose(old, &Old::default());
-            (new.running() == 0).then_some(())
+            new.running() == 0
         });
         new.problem(1)
     });

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use raft_rsm::{MembershipChange, QueryError, Raft, block_on};
 use test_cluster::{Kind, Site, on_each_kind};
-use test_support::{eventually, is_long, short_or_long};
+use test_support::{is_long, short_or_long, wait_until};
 
 use crate::hosts::Sum;
 
@@ -59,7 +59,7 @@ fn depart_once(kind: Kind, depart: Departure) {
         let goes_on = || {
             let goal = acknowledged.load(Relaxed) + 20;
             let is_over = || acknowledged.load(Relaxed) >= goal || must_stop.load(Relaxed);
-            eventually("more commands", || is_over().then_some(()));
+            wait_until("more commands", || is_over());
         };
         goes_on();
         depart(&site, leader);
@@ -105,7 +105,7 @@ fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
             };
         };
         (0..8).for_each(|_| drop(scope.spawn(write)));
-        eventually("commands", || (acknowledged.load(Relaxed) > 20).then_some(()));
+        wait_until("commands", || acknowledged.load(Relaxed) > 20);
         block_on(departing.shutdown());
     });
     assert_eq!(block_on(site.leader().query(())), Ok(acknowledged.into_inner()));
@@ -117,7 +117,7 @@ fn removed_leader_refuses_at_once(kind: Kind) {
     site.found_stable(&[1, 2, 3]);
     let leader = site.leader();
     block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();
-    eventually("the removal", || leader.status().is_removed().then_some(()));
+    wait_until("the removal", || leader.status().is_removed());
     assert!(block_on(leader.forwarding().propose(1)).is_err_and(|error| !error.may_take_effect()));
 }
 

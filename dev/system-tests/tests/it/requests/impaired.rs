@@ -9,7 +9,7 @@ use raft_rsm::{
     Context, Impairment, MembershipChange, NodeId, SnapshotView, StateMachine, block_on,
 };
 use test_cluster::{Kind, Site, on_each_kind};
-use test_support::eventually;
+use test_support::{eventually, wait_until};
 
 /// The nodes whose machines do not finish a restore.
 type Blocked = Arc<Mutex<Vec<NodeId>>>;
@@ -46,7 +46,7 @@ impl StateMachine for Slow {
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         let is_free = || !self.blocked.lock().unwrap().contains(&self.id);
-        eventually("the end of the test", || is_free().then_some(()));
+        wait_until("the end of the test", || is_free());
         raft_rsm::restore_into(&mut self.commands, image)
     }
 }
@@ -79,7 +79,7 @@ fn leader_shuts_down_in_favour_of_the_healthy_voter(kind: Kind) {
     let successor = site.leader();
     assert_eq!((block_on(successor.propose(())), successor.status().term), (Ok(2), term.next()));
     blocked.lock().unwrap().clear();
-    eventually("the recovery", || successor.status().impaired.is_empty().then_some(()));
+    wait_until("the recovery", || successor.status().impaired.is_empty());
 }
 
 fn transfer_waits_until_its_target_has_restored(kind: Kind) {

@@ -13,7 +13,7 @@ use raft_rsm::{
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use test_cluster::{Elections, Kind, Site, on_each_kind, snapshots_of};
-use test_support::{TIME_LIMIT, assert_contains, eventually};
+use test_support::{TIME_LIMIT, assert_contains, wait_until};
 
 /// A command or a query that names the function in which the machine panics.
 #[derive(Copy, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -226,14 +226,14 @@ fn database_that_marks_failures_stops_only_at_those(kind: Kind) {
     assert_unharmed(&site, 1);
     // A client would go on to a healthy node.
     assert_eq!(block_on(site.leader().query(In::Database)), Err(raft_rsm::QueryError::Stopped));
-    eventually("one stopped replica", || (site.running() == 2).then_some(()));
+    wait_until("one stopped replica", || site.running() == 2);
 }
 
 fn other_database_stops_one_replica(kind: Kind) {
     let mut site = Site::stopped(kind, 3, |_| Fragile::ReleasedDatabase);
     site.found(&[1, 2, 3]);
     assert_planted(block_on(site.client.query(&In::Query)), In::Query);
-    eventually("one stopped replica", || (site.running() == 2).then_some(()));
+    wait_until("one stopped replica", || site.running() == 2);
     assert_eq!(block_on(site.client.query(&In::Nothing)), Ok(Echo(In::Nothing)));
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use raft_rsm::{ClientOptions, Context, MembershipChange, ProposeError, StateMachine, block_on};
 use test_cluster::{Kind, Site, on_each_kind, snapshots_of};
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, wait_until};
 
 use crate::hosts::Sum;
 
@@ -34,10 +34,8 @@ fn dropped_sessions_close_themselves(kind: Kind) {
         let ordered = client.session().ordered();
         (0..20).for_each(|_| drop(ordered.propose(&1)));
     }
-    eventually("all commands", || (block_on(site.leader().query(())) == Ok(160)).then_some(()));
-    eventually("no session", || {
-        (site.leader().status().remembered.sessions.count == 0).then_some(())
-    });
+    wait_until("all commands", || block_on(site.leader().query(())) == Ok(160));
+    wait_until("no session", || site.leader().status().remembered.sessions.count == 0);
 }
 
 fn session_at_a_removed_node_names_the_cause(kind: Kind) {
@@ -46,7 +44,7 @@ fn session_at_a_removed_node_names_the_cause(kind: Kind) {
     let session = leader.forwarding().client(patient()).session();
     assert_eq!(block_on(session.propose(&1)), Ok(1));
     block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();
-    eventually("the removal", || leader.status().knows_removal.then_some(()));
+    wait_until("the removal", || leader.status().knows_removal);
     for result in [block_on(session.propose(&1)), block_on(session.query(&()))] {
         let error = result.unwrap_err();
         let is_deleted = kind == Kind::Hosts && error.to_string().contains("has stopped");

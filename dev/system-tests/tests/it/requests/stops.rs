@@ -16,7 +16,7 @@ use raft_rsm::{
     StateMachine, block_on, with_causes,
 };
 use test_cluster::{Kind, Site, on_each_kind};
-use test_support::{eventually, free_members};
+use test_support::{eventually, free_members, wait_until};
 
 use crate::logs::{has_line, record_logs};
 
@@ -206,13 +206,13 @@ fn stops_only_the_victim(site: &mut Site<Trapped>, trap: &Trap, places: &[In]) {
         trap.set(Some(place));
         let problem = try_restart(site).err().unwrap_or_else(|| {
             let victim = &site.nodes[&VICTIM];
-            eventually(&format!("the panic in {place:?}"), || {
+            wait_until(&format!("the panic in {place:?}"), || {
                 block_on(site.client.session().propose(&())).unwrap();
                 let _ = block_on(victim.query(()));
                 if matches!(place, In::Snapshot | In::View | In::Save) {
                     let _ = block_on(victim.snapshot());
                 }
-                (!victim.status().running).then_some(())
+                !victim.status().running
             });
             block_on(victim.stopped()).to_string()
         });

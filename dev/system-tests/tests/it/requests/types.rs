@@ -15,7 +15,7 @@ use raft_rsm::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use test_cluster::{Kind, Site, on_each_kind};
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, eventually, wait_until};
 
 use crate::logs::{count_lines, record_logs};
 
@@ -211,7 +211,7 @@ fn refused_snapshot_keeps_the_log_for_a_corrected_program(kind: Kind) {
         assert!(warning.contains(&reported.problem), "{warning}");
     }
     let older = block_on(snapshot_after(Message::Clear, 0)).unwrap();
-    eventually("the end of the refusal", || refusal().is_none().then_some(()));
+    wait_until("the end of the refusal", || refusal().is_none());
     refused(snapshot_after(store(), 1));
     assert_eq!(site.nodes[&id].status().snapshot, Some(older));
 

@@ -60,7 +60,7 @@ fn write_goes_to_another_thread_unless_the_loop_may_block() {
         }
         if is_busy {
             spawn(&event_loop, async {
-                for _ in 0..3 * PASSES_MAX {
+                for _ in 0..3 * SWEEPS_MAX {
                     yield_now().await;
                 }
             });
