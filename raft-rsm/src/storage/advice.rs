@@ -11,8 +11,8 @@ pub(super) const JOIN_AGAIN: &str = "replace the data directory by an empty one,
     from a witness; if no other full node has the data, restore a backup";
 
 /// The remedy for a restart without data.
-pub(crate) const FIRST_START: &str = "for its first start, a node of a new cluster is created; a node that is new in \
-    a running cluster, or has lost its data, must join";
+pub(crate) const FIRST_START: &str = "a first start must create a cluster or join one; if the data is lost, \
+    let the node join again";
 
 /// The remedy for damage that a running node finds.
 const RESTART: &str = "restart the node, which repairs the damage or says what \

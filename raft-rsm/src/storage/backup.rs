@@ -128,8 +128,10 @@ pub(crate) struct Source {
     _lock: Option<Box<dyn Lock>>,
     /// Removes `dir` on drop, if `dir` is a temporary copy. This field is last, so that the files are closed
     /// before the removal.
-    removal: Option<DropGuard<(), Box<dyn FnOnce(()) + Send + Sync>>>,
+    removal: Option<Removal>,
 }
+
+type Removal = DropGuard<(), Box<dyn FnOnce(()) + Send + Sync>>;
 
 impl Source {
     /// Verifies the data directory `dir`, and opens its files.

@@ -30,6 +30,9 @@ const WORDS_OF_HOSTS: [&str; 6] = ["Host", "Hosts", "Beat", "Contacts", "Sleeper
 /// The names in which `Host` means the host part of a network address.
 const NAMES_OF_ADDRESSES: [&str; 1] = ["HostName"];
 
+/// The modules that define `Packet::Host` and `HostMessage`. Each transport carries these, so all layers may name them.
+const MODULES_OF_PACKETS: [&str; 2] = ["codec/packet", "codec/host_message"];
+
 /// A word, a `::` or another single character, with the number of its line.
 type Token<'s> = (&'s str, usize);
 
@@ -78,6 +81,9 @@ fn layers_below_hosts_have_no_types_of_hosts() {
     let lower_layers = &LAYERS[..layer("host").unwrap()];
     let mut problems = Vec::new();
     for (module, source) in lower_layers.iter().flat_map(|it| it.split(' ')).flat_map(sources) {
+        if MODULES_OF_PACKETS.contains(&module.as_str()) {
+            continue;
+        }
         for Use { name, line } in source.names_of_hosts {
             problems.push(format!("src/{module}.rs:{line}: `{name}`"));
         }
@@ -184,6 +190,7 @@ fn parse(text: &str, depth: usize) -> Source {
             [("crate" | "super", _), ("::", _), ..] => {
                 follow(rest, depth + inline.len(), &mut source.uses)
             }
+            [("Packet" | "HostMessage", _), ("::", _), _, rest @ ..] => rest,
             [(name, line), rest @ ..] => {
                 if belongs_to_hosts(name) {
                     source.names_of_hosts.push(Use { name: (*name).to_owned(), line: *line });

@@ -350,8 +350,7 @@ fn interrupted_creation_is_complete_or_starts_over() {
                     assert!(!created, "a storage that was created is not created again");
                     storage
                 }
-                Err(StorageError::Refused { problem, .. }) => {
-                    assert!(problem.contains("already"), "{problem}");
+                Err(StorageError::Unsuitable { cause: raft_rsm::Cause::HasData, .. }) => {
                     open(&disk, &options()).unwrap()
                 }
                 Err(error) => panic!("seed {seed}, {dies_after}: {error}"),

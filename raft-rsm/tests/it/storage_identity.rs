@@ -27,7 +27,7 @@ fn is_in_use(result: Result<FileStorage, StorageError>, place: &Path) -> bool {
 /// Returns the message of a refused start, and checks that it names `place`.
 fn refused(result: Result<FileStorage, StorageError>, place: &Path) -> String {
     let error = result.expect_err("it is refused");
-    assert_matches!(error, StorageError::Refused { .. });
+    assert_matches!(error, StorageError::Refused { .. } | StorageError::Unsuitable { .. });
     let sentence = error.to_string();
     assert_contains(&sentence, &[place.to_str().unwrap()]);
     sentence

@@ -50,9 +50,9 @@ pub(crate) struct Peer(Status);
 #[async_trait]
 impl Connector for Peer {
     async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        // A successful response with a status in form 8: see docs/internals/formats.md.
-        let status = raft_rsm::testing::to_bytes_in(8, &self.0).unwrap();
-        Ok([vec![1, 3, 8, 0, 0, 0], status].concat().into())
+        // A successful response with a status in form 9: see docs/internals/formats.md.
+        let status = raft_rsm::testing::to_bytes_in(9, &self.0).unwrap();
+        Ok([vec![1, 3, 9, 0, 0, 0], status].concat().into())
     }
 
     fn nodes(&self) -> Vec<NodeId> {

@@ -112,7 +112,7 @@ impl Connection {
         check: impl FnOnce(&mut dyn Cipher) -> Result<T, Denial>,
     ) -> Result<Option<T>, Denial> {
         if !self.is_tls() && self.tls.as_ref().is_some_and(|tls| !tls.accepts_plain()) {
-            return Err(Denial::new(DenialKind::Plain, REQUIRES_TLS.to_owned()));
+            return Err(Denial::new(DenialKind::Plain, REQUIRES_TLS));
         }
         let checked = self.cipher().map(|cipher| check(&mut **lock(cipher))).transpose()?;
         self.is_authenticated.store(true, Ordering::Relaxed);

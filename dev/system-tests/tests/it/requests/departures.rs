@@ -59,7 +59,7 @@ fn depart_once(kind: Kind, depart: Departure) {
         let goes_on = || {
             let goal = acknowledged.load(Relaxed) + 20;
             let is_over = || acknowledged.load(Relaxed) >= goal || must_stop.load(Relaxed);
-            wait_until("more commands", || is_over());
+            wait_until("more commands", is_over);
         };
         goes_on();
         depart(&site, leader);

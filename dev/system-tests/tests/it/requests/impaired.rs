@@ -46,7 +46,7 @@ impl StateMachine for Slow {
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         let is_free = || !self.blocked.lock().unwrap().contains(&self.id);
-        wait_until("the end of the test", || is_free());
+        wait_until("the end of the test", is_free);
         raft_rsm::restore_into(&mut self.commands, image)
     }
 }

@@ -268,18 +268,18 @@ mod tests {
             (sending.running.iter().map(|(to, it)| (to.0, it.id)).collect::<Vec<_>>(), deadline)
         };
         [2, 3].into_iter().for_each(|to| sending.queue(NodeId(to)));
-        assert_eq!(run(&mut sending, &mut state), (vec![(2, 11)], NEVER));
+        assert_eq!(run(&mut sending, &mut state), (vec![(2, 256)], NEVER));
         let waits = [2, 3].map(|to| sending.must_wait(NodeId(to), &state, &snapshots));
         assert_eq!(waits, [false, true]);
         let too_long =
             TransferResult::TooLong { last: snapshots.last(), image_bytes: 9, image_bytes_max: 8 };
-        sending.ended(NodeId(2), 11, too_long, &mut state);
+        sending.ended(NodeId(2), 256, too_long, &mut state);
         sending.queue(NodeId(2));
-        assert_eq!(run(&mut sending, &mut state), (vec![(3, 12)], NEVER));
-        sending.ended(NodeId(3), 12, TransferResult::Failed, &mut state);
+        assert_eq!(run(&mut sending, &mut state), (vec![(3, 257)], NEVER));
+        sending.ended(NodeId(3), 257, TransferResult::Failed, &mut state);
         assert_eq!(run(&mut sending, &mut state), (vec![], state.after(SECOND)));
         state.now += SECOND;
-        assert_eq!(run(&mut sending, &mut state), (vec![(2, 13)], NEVER));
+        assert_eq!(run(&mut sending, &mut state), (vec![(2, 258)], NEVER));
         assert_eq!(run(&mut sending, &mut follower()), (vec![], NEVER));
     }
 }
