@@ -12,9 +12,9 @@ pub(crate) fn map_of<K: Ord, V>(entries: impl IntoIterator<Item = (K, V)>) -> BT
     map
 }
 
-/// A sorted list with the methods of a `BTreeMap`. An insertion or a removal moves all later entries.
+/// A sorted list with the methods of a `BTreeMap`. An insertion or a removal allocates the list anew.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SmallMap<K, V>(Vec<(K, V)>);
+pub(crate) struct SmallMap<K, V>(Box<[(K, V)]>);
 
 impl<K, V> Default for SmallMap<K, V> {
     fn default() -> SmallMap<K, V> {
@@ -23,8 +23,22 @@ impl<K, V> Default for SmallMap<K, V> {
 }
 
 impl<K, V> SmallMap<K, V> {
-    pub(crate) const fn new() -> SmallMap<K, V> {
-        SmallMap(Vec::new())
+    pub(crate) fn new() -> SmallMap<K, V> {
+        SmallMap(Box::default())
+    }
+
+    fn resize<T>(&mut self, change: impl FnOnce(&mut Vec<(K, V)>) -> T) -> T {
+        let mut entries = std::mem::take(&mut self.0).into_vec();
+        let result = change(&mut entries);
+        self.0 = entries.into_boxed_slice();
+        result
+    }
+
+    fn insert_at(&mut self, at: usize, entry: (K, V)) {
+        self.resize(|entries| {
+            entries.reserve_exact(1);
+            entries.insert(at, entry);
+        });
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -52,19 +66,19 @@ impl<K, V> SmallMap<K, V> {
     }
 
     pub(crate) fn pop_last(&mut self) -> Option<(K, V)> {
-        self.0.pop()
+        self.resize(Vec::pop)
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
-        (!self.0.is_empty()).then(|| self.0.remove(0))
+        (!self.0.is_empty()).then(|| self.resize(|entries| entries.remove(0)))
     }
 
     pub(crate) fn retain(&mut self, mut keeps: impl FnMut(&K, &mut V) -> bool) {
-        self.0.retain_mut(|(key, value)| keeps(key, value));
+        self.resize(|entries| entries.retain_mut(|(key, value)| keeps(key, value)));
     }
 
     pub(crate) fn clear(&mut self) {
-        self.0.clear();
+        self.0 = Box::default();
     }
 }
 
@@ -88,8 +102,7 @@ impl<K: Ord, V> SmallMap<K, V> {
 
     pub(crate) fn get_or_insert_with(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
         let at = self.search(&key).unwrap_or_else(|at| {
-            self.0.reserve_exact(1);
-            self.0.insert(at, (key, new()));
+            self.insert_at(at, (key, new()));
             at
         });
         &mut self.0[at].1
@@ -100,15 +113,15 @@ impl<K: Ord, V> SmallMap<K, V> {
         match self.search(&key) {
             Ok(at) => Some(std::mem::replace(&mut self.0[at].1, value)),
             Err(at) => {
-                self.0.reserve_exact(1);
-                self.0.insert(at, (key, value));
+                self.insert_at(at, (key, value));
                 None
             }
         }
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        Some(self.0.remove(self.search(key).ok()?).1)
+        let at = self.search(key).ok()?;
+        Some(self.resize(|entries| entries.remove(at)).1)
     }
 }
 
@@ -127,17 +140,17 @@ impl<K, V> IntoIterator for SmallMap<K, V> {
     type IntoIter = std::vec::IntoIter<(K, V)>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.0.into_iter()
+        self.0.into_vec().into_iter()
     }
 }
 
 #[test]
-fn small_map_is_sorted_and_has_no_spare_room() {
+fn small_map_is_sorted() {
     let mut map = SmallMap::new();
     let replaced = [(3, 'a'), (1, 'b'), (3, 'c')].map(|(key, it)| map.insert(key, it));
     assert_eq!(replaced, [None, None, Some('a')]);
     assert_eq!([2, 3].map(|key| *map.get_or_insert_with(key, || 'd')), ['d', 'c']);
-    assert_eq!((String::from_iter(map.values()), map.0.capacity()), ("bdc".to_owned(), 3));
+    assert_eq!(String::from_iter(map.values()), "bdc");
     assert_eq!([2, 2].map(|key| map.remove(&key)), [Some('d'), None]);
     assert_eq!([1, 2].map(|key| map.get(&key)), [Some(&'b'), None]);
 }

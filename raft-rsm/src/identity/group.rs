@@ -58,6 +58,7 @@ pub struct GroupLabel {
 
 impl GroupId {
     /// Reserved for the messages between the hosts themselves.
+    #[cfg(feature = "hosts")]
     pub(crate) const HOST: GroupId = GroupId(u64::MAX);
 
     /// Returns the default priority of this group's replica on `host`. The priority is a hash of both ids

@@ -25,7 +25,7 @@ struct Command {
     name: String,
     sql: String,
     response: Result<String, SqlError>,
-    /// Whether version 3 of the library accepts the command although version 0 has refused it, or the reverse.
+    /// Whether version 4 of the library accepts the command although version 0 has refused it, or the reverse.
     differs_later: bool,
 }
 
@@ -45,11 +45,11 @@ fn read_lines<T: DeserializeOwned>(site: &Site<Machine>, file: &str) -> Vec<T> {
 }
 
 /// Starts the nodes, which still have the option that has held them back.
-fn assert_replays_and_reaches_version_3(site: &mut Site<Machine>) {
+fn assert_replays_and_reaches_version_4(site: &mut Site<Machine>) {
     let ids = site.ids();
     site.set_options(|options| options.version_max = 1);
     ids.iter().for_each(|id| site.begin(*id, Begin::Again));
-    site.wait_for(&ids, |status| status.library_version == 3);
+    site.wait_for(&ids, |status| status.library_version == 4);
     for (sql, answer) in read_lines::<(String, String)>(site, "answers.jsonl") {
         assert_eq!(block_on(site.client.query(&sql)).unwrap().as_ref(), Ok(&answer));
         for id in &ids {
@@ -68,14 +68,14 @@ fn assert_replays_and_reaches_version_3(site: &mut Site<Machine>) {
 
 #[test]
 fn held_nodes_continue_from_their_databases() {
-    assert_replays_and_reaches_version_3(&mut stored_site(&["n1", "n2", "n3"]));
+    assert_replays_and_reaches_version_4(&mut stored_site(&["n1", "n2", "n3"]));
 }
 
 #[test]
 fn held_nodes_rebuild_their_databases_under_the_old_rules() {
     let mut site = stored_site(&["n1", "n2", "n3"]);
     (1..=3).for_each(|id| fs::remove_dir_all(site.path(id).join("state")).unwrap());
-    assert_replays_and_reaches_version_3(&mut site);
+    assert_replays_and_reaches_version_4(&mut site);
 }
 
 #[test]
@@ -85,5 +85,5 @@ fn held_backup_is_replayed_under_the_old_rules() {
     let recovery =
         block_on(Recovery::open(site.path(1), Arc::new(StdFileSystem), runtime)).unwrap();
     block_on(recovery.begin_cluster(site.list())).unwrap();
-    assert_replays_and_reaches_version_3(&mut site);
+    assert_replays_and_reaches_version_4(&mut site);
 }

@@ -119,10 +119,11 @@ fn backup_has_the_state_of_its_start_and_can_be_restored() {
 #[test]
 fn failed_backup_is_no_backup_and_is_replaced() {
     let site = started();
-    // The node does not know the backup with the id 0, as after a restart.
-    let forgets = client_of(site.leader(), |request| match request[1..].starts_with(&READ) {
-        true => Some(vec![1, 18, 1, 0, 0, 0, 1].into()),
-        false => Some(request),
+    // The node does not know the backup with the id 0, as after a restart. The first read precedes the copy.
+    let reads = AtomicU64::new(0);
+    let forgets = client_of(site.leader(), move |request| {
+        let is_forgotten = request[1..].starts_with(&READ) && reads.fetch_add(1, Relaxed) > 0;
+        Some(if is_forgotten { vec![1, 18, 1, 0, 0, 0, 1].into() } else { request })
     });
     assert!(back_up(&site, &forgets).unwrap_err().contains("begin the backup again"));
     let error = Inspection::of(&site.path("backup")).unwrap_err().to_string();

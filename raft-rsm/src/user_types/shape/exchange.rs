@@ -1,7 +1,7 @@
 //! The shapes of the values that a client and a node exchange: see `client/type_check.rs`.
 
 use std::any::TypeId;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -59,9 +59,9 @@ impl MachineShapes {
 
     /// All replicas and clients of a machine share one value, because a host may have 100,000 of each.
     fn cached(key: (TypeId, u32), trace: fn(u32) -> MachineShapes) -> Arc<MachineShapes> {
+        type Known = SmallMap<(TypeId, u32), Arc<MachineShapes>>;
         /// The program's machines limit the number of entries.
-        static KNOWN: Mutex<SmallMap<(TypeId, u32), Arc<MachineShapes>>> =
-            Mutex::new(SmallMap::new());
+        static KNOWN: LazyLock<Mutex<Known>> = LazyLock::new(Mutex::default);
         if let Some(known) = lock(&KNOWN).get(&key) {
             return Arc::clone(known);
         }

@@ -159,10 +159,7 @@ fn files_are_imported_after_their_repair_by_a_restart() {
     site.stop(3);
 
     site.set_serve_options(plug_in(true));
-    assert_fails(
-        site.try_begin(3, Begin::Join),
-        "with this data; to restart a node, use `Begin::Again`",
-    );
+    assert_fails(site.try_begin(3, Begin::Join), "to restart a node, use `Begin::Again`");
     site.begin(3, Begin::Again);
     site.add_at(3);
 }
