@@ -8,9 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_rsm::storage::Inspection;
-use raft_rsm::{Consistency, Context, Database, SnapshotView, StateMachine, block_on, with_causes};
+use raft_rsm::{
+    Consistency, Context, Database, NodeId, SnapshotView, StateMachine, block_on, with_causes,
+};
 use test_cluster::{GROUP, Kind, assert_fails};
-use test_support::{assert_contains, wait_until};
+use test_support::{assert_contains, eventually, wait_until};
 
 use crate::embedding::sum::{SUM_FILE, Sum};
 
@@ -366,7 +368,11 @@ fn database_that_lost_a_save_is_replaced(kind: Kind) {
 fn view_that_fails_after_its_last_byte_reaches_no_follower() {
     let (mut site, bug) = found(Kind::Files, 3, true);
     site.stop(3);
-    let stopped_at = site.nodes[&1].status().last.index;
+    // Until then, the leader could queue an intact image for node 3, which would arrive after its restart.
+    let stopped_at = eventually("the silence of node 3", || {
+        let mut statuses = site.nodes.values().map(|raft| raft.status());
+        statuses.find(|it| it.silent.contains(&NodeId(3))).map(|leader| leader.last.index)
+    });
     compact(&site);
     *bug.lock().unwrap() = "view proof";
     site.start(3);

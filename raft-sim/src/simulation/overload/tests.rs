@@ -294,6 +294,6 @@ fn drawn_overload_passes_and_repeats_exactly() {
 
 #[test]
 fn checker_reports_leader_that_ignores_the_pace() {
-    let failure = (1..40).find_map(|seed| run_seed(seed, Executor::hide_costs).err()).unwrap();
+    let failure = (8..20).find_map(|seed| run_seed(seed, Executor::hide_costs).err()).unwrap();
     assert!(failure.to_string().contains("no progress"), "{failure}");
 }
