@@ -97,7 +97,8 @@ fn transfer_watches_a_leader_whose_followers_it_cannot_ask() {
     let took = eventually("a success with a warning", || {
         let began_at = Instant::now();
         let ran = ProcessCluster::new(0).raftctl(&line).run();
-        (ran.code == Some(0) && ran.stderr.contains("too few voters")).then(|| began_at.elapsed())
+        (ran.code == Some(0) && ran.stderr.contains("too few voters can be reached to confirm"))
+            .then(|| began_at.elapsed())
     });
     assert!(took >= Duration::from_secs(5), "{took:?}");
 }
