@@ -243,6 +243,11 @@ fn swarm_of_seeds_320_to_329_has_no_violation() {
 }
 
 #[test]
+fn failed_packing_of_an_idle_node_fails_no_later_command() {
+    passes(101_000_937..101_000_938, Bounds::default().duration);
+}
+
+#[test]
 fn power_failures_after_two_starts_are_no_damage() {
     passes(93_000_533..93_000_534, Bounds::default().duration);
 }

@@ -46,6 +46,8 @@ impl Wal {
     /// See [`crate::Storage::check`]. The writer's lock is held only for the sync marker and for old bytes, so the
     /// other checks do not delay writes.
     pub(in super::super) fn check(&self) -> Result<(), StorageError> {
+        // Otherwise an idle node would keep the failure of its background work, and fail the next command with it.
+        self.removal.check()?;
         let mut writer = lock(&self.writer);
         writer.marker.check()?;
         writer.expire_old_bytes(padded_segment_bytes(&self.env.options))?;
