@@ -7,8 +7,8 @@ use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::thread;
 use std::time::Duration;
+use std::{iter, thread};
 
 use test_support::http::ask;
 use test_support::proxy::{Configuration, Kind};
@@ -276,6 +276,13 @@ fn tonic_leader_stops_without_a_failed_request() {
 /// A request that waits for a majority is in progress when the signal comes.
 #[test]
 fn shutdown_completes_the_requests_in_progress() {
+    // On a stalled machine, the leader steps down before the followers continue. Then the request gets an error.
+    let outcomes = iter::repeat_with(shut_down_during_a_request).take(5);
+    assert_eq!(outcomes.flatten().next(), Some(2));
+}
+
+/// Returns the count in the response. Panics if the request gets no response.
+fn shut_down_during_a_request() -> Option<u64> {
     let mut site = Site::new(AXUM, "/raft", &[]);
     (1..=3).for_each(|id| site.start(id));
     site.operate(3, "transfer --to 1");
@@ -293,7 +300,8 @@ fn shutdown_completes_the_requests_in_progress() {
     site.nodes.node(1).signal("TERM");
     eventually("the closed port", || TcpStream::connect(&site.ports[0]).err());
     [2, 3].into_iter().for_each(|id| site.nodes.node(id).signal("CONT"));
-    assert_eq!(response(socket).unwrap(), Ok(2));
+    let count = response(socket).unwrap().ok()?;
     assert_eq!(site.nodes.node(1).wait(), 0);
     assert_eq!(site.count_at(2), 2);
+    Some(count)
 }

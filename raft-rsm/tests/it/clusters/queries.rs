@@ -152,11 +152,12 @@ fn queries_at_all_nodes_outlast_a_transfer(runtime: On) {
 }
 
 fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {
-    const QUERIES: usize = 20_000;
+    const QUERIES: usize = 5000;
     let cluster = MemoryCluster::with(3, runtime, slow_to_elect);
     let leader = cluster.leader();
-    // On this link, the rounds begin at least a millisecond apart, however slowly the queries arrive.
-    let delay = Duration::from_millis(1);
+    // At most 32 rounds overlap, and each has two packets. So this link carries less than one packet in a
+    // millisecond, however slowly the queries arrive.
+    let delay = Duration::from_millis(50);
     cluster.network.set_faults(Faults { delay: delay..2 * delay, ..Faults::none() });
     let began = cluster.runtime.now();
     let before = cluster.network.counters(leader).packets_out;
@@ -169,7 +170,7 @@ fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {
     assert!(answers.iter().all(|answer| *answer == Ok(0)));
     let packets = cluster.network.counters(leader).packets_out - before;
     let millis = (cluster.runtime.now() - began).as_millis();
-    assert!(u128::from(packets) <= 3 * millis + 10, "{packets} packets in {millis} ms");
+    assert!(u128::from(packets) <= millis + 64, "{packets} packets in {millis} ms");
 }
 
 fn a_query_appends_nothing_to_the_log(runtime: On) {
