@@ -3,7 +3,7 @@
 mod flavors;
 mod pipe;
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::error::Error;
 use std::io::{self, BufReader, Read, Write};
 
@@ -13,10 +13,11 @@ use serde::de::DeserializeOwned;
 use self::flavors::{Blocks, Reader, Writer};
 use self::pipe::read_while_writing;
 use super::budget::Budget;
+use super::canonical;
 use super::check::{RoundTrip, Unfit, check_with};
 use super::remedy::{STORED, UNCHECKED_IMAGE};
 use super::self_describing::keeping_order;
-use super::shape::images::{read_section, write_section};
+use super::shape::images::{StateShape, read_as};
 use super::shape::trace::Traceable;
 use crate::panics::catch;
 use crate::{SnapshotView, versions};
@@ -32,6 +33,9 @@ use crate::{SnapshotView, versions};
 /// image while it writes it, which needs memory for one more copy of the state. If the image cannot be
 /// decoded, has leftover bytes or changes a variant, the node [refuses the snapshot][refused] and keeps its
 /// log. Wrap such a type in [`SelfDescribing`](crate::SelfDescribing).
+///
+/// If `snapshot` returns this view itself, the nodes also compare a hash of their states, and the image records its
+/// type. So `state` must be equal on all nodes, apart from the order within maps and sets.
 ///
 /// A field that is added in a later version of the state machine must be marked with [`Since`](crate::Since).
 ///
@@ -52,11 +56,47 @@ pub fn checked_snapshot_of<T>(state: &T) -> Box<dyn SnapshotView>
 where
     T: Serialize + DeserializeOwned + Clone + Send + 'static,
 {
-    let state = state.clone();
-    Box::new(move |image: &mut dyn Write| {
+    Box::new(CheckedView(Box::new(state.clone())))
+}
+
+/// The view of [`checked_snapshot_of`].
+pub(crate) struct CheckedView(Box<dyn CheckedState>);
+
+impl CheckedView {
+    /// Returns the state in `view`, unless a user has written that view.
+    pub(crate) fn state_in(view: &dyn SnapshotView) -> Option<&dyn CheckedState> {
+        <dyn Any>::downcast_ref::<CheckedView>(view).map(|view| &*view.0)
+    }
+}
+
+impl SnapshotView for CheckedView {
+    fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
+        self.0.write_checked(image)
+    }
+}
+
+pub(crate) trait CheckedState: Send {
+    fn shape(&self) -> StateShape;
+
+    /// Returns `None` if the state cannot be serialized. Its next snapshot reports the cause.
+    fn canonical_hash(&self) -> Option<u32>;
+
+    fn write_checked(&self, image: &mut dyn Write) -> io::Result<()>;
+}
+
+impl<T: Serialize + DeserializeOwned + Send + 'static> CheckedState for T {
+    fn shape(&self) -> StateShape {
+        StateShape::of(Traceable::of::<T>())
+    }
+
+    fn canonical_hash(&self) -> Option<u32> {
+        catch("`Serialize`", || canonical::hash_of(self)).ok()?.ok()
+    }
+
+    fn write_checked(&self, image: &mut dyn Write) -> io::Result<()> {
         let version = versions::written();
         let trial = |probe| {
-            let tried = write_and_read(&state, &mut io::sink(), |image| {
+            let tried = write_and_read(self, &mut io::sink(), |image| {
                 let budget = Budget::for_read_back().with_probe(probe);
                 RoundTrip::new(version, read_back::<T>(image, &budget).ok(), budget)
             });
@@ -65,12 +105,10 @@ where
                     .map_or_else(|| Unfit::Failed(error.to_string()), |it| it.problem)
             })
         };
-        check_with(&state, &trial).map_err(refusal::<T>)?;
+        check_with(self, &trial).map_err(refusal::<T>)?;
         let read = |image: &mut dyn Read| read_back::<T>(image, &Budget::for_read_back()).map(drop);
-        write_section(Traceable::of::<T>(), image, &|image| {
-            write_and_read(&state, image, read)?.map_err(refusal::<T>)
-        })
-    })
+        write_and_read(self, image, read)?.map_err(refusal::<T>)
+    }
 }
 
 /// Implements [`StateMachine::restore`](crate::StateMachine::restore): replaces `state` with the state
@@ -87,9 +125,9 @@ where
 /// was added or removed within a collection, an option or an enum is noticed only if a value does not decode.
 pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) -> io::Result<()> {
     let mut decoded = Err(ContentError::Decoding(postcard::Error::DeserializeUnexpectedEnd));
-    let change = read_section(Traceable::of::<T>(), image, &mut |image| {
+    let change = read_as(Traceable::of::<T>(), &mut || {
         decoded = read(image, |postcard| T::deserialize(postcard))?;
-        Ok(decoded.is_ok())
+        Ok(())
     })?;
     *state = decoded.map_err(|error| error.for_restore(type_name::<T>(), change))?;
     Ok(())

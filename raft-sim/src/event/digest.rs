@@ -18,12 +18,12 @@ impl Digest {
         hash.digest()
     }
 
-    /// Returns the digest of a value's serialized bytes.
+    /// Returns the digest of a value's serialized bytes. The order within maps and sets does not count.
     #[must_use]
     pub fn of_value<T: serde::Serialize>(value: &T) -> Digest {
         // The digest 0 stands for every value that cannot be serialized. This does no harm, because
         // such a value cannot be sent to a node either.
-        postcard::to_allocvec(value).map_or(Digest(0), |bytes| Digest::of(&bytes))
+        raft_rsm::testing::canonical_bytes(value).map_or(Digest(0), |bytes| Digest::of(&bytes))
     }
 }
 

@@ -84,7 +84,7 @@ fn a_second_leader_of_a_term_is_not_followed() {
 }
 
 #[test]
-fn an_append_that_contradicts_the_compaction_point_is_refused() {
+fn an_append_that_contradicts_the_compaction_point_stops_the_node() {
     let options = with_limits(|limits| limits.kept_entries_max = 0);
     let disk = Disk::with_log(voters(3), &[1; 5], 1, 5);
     let mut follower = Replica::start(options, disk);
@@ -93,6 +93,7 @@ fn an_append_that_contradicts_the_compaction_point_is_refused() {
     follower.persist_all();
     follower.receive_in(2, 2, append(id(1, 4), entries(4, &[2, 2]), 0));
     assert_eq!(follower.node.counters().conflicts_with_committed, 1);
+    assert_eq!(follower.node.lost_by_leader(), Some(LogIndex(5)..=LogIndex(5)));
     assert_eq!(follower.node.last(), id(1, 5));
 }
 

@@ -21,7 +21,7 @@ use raft_core::{Configuration, LogIndex, SnapshotMeta};
 use super::query::PanicRule;
 use super::{Applier, Frozen, Installed, Query, Report};
 use crate::ClusterId;
-use crate::codec::image::ImageHeader;
+use crate::codec::image::{ImageHeader, Provenance};
 use crate::error::{StopReason, is_full, with_causes};
 use crate::replica::bookmark::{self, Bookmark, Frames};
 use crate::replica::machine::Reader;
@@ -144,6 +144,8 @@ impl Applier {
         self.checksum.restored(header.checksum);
         self.applied = meta.last;
         self.configuration = meta.configuration;
+        self.checks.last_command = header.provenance.last_command;
+        self.replace_comparison(header.provenance.comparison);
     }
 
     pub(super) fn position(&self) -> (SnapshotMeta, ImageHeader) {
@@ -157,6 +159,11 @@ impl Applier {
             skipped,
             time,
             checksum: self.checksum.value(),
+            provenance: Provenance {
+                last_command: self.checks.last_command,
+                comparison: self.checks.comparison.clone(),
+                shape: None,
+            },
         };
         (SnapshotMeta::new(self.applied, self.configuration.clone()), header)
     }

@@ -15,12 +15,11 @@ use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_rsm::raft_core::{LogIndex, Term};
-use raft_rsm::testing::while_in_force;
+use raft_rsm::raft_core::LogIndex;
 use raft_rsm::wire::received_in;
 use raft_rsm::{Context, StateMachine};
 
-use super::{Failure, MachineModel, Request, advance, encode, image};
+use super::{Failure, MachineModel, Request, advance, encode, fixed_context, image};
 use crate::checkers::linearizability::{Reached, Verdict, Violation};
 use crate::history::{History, Instant, Operation};
 use crate::model::Model;
@@ -65,8 +64,9 @@ impl Open<'_> {
         matches!(&self.operation.input, Request::Command(own) if own == command)
     }
 
-    fn is_explained(&self) -> bool {
-        self.expected.as_ref().is_some_and(|(answer, _)| answer == self.output)
+    fn is_explained<M: StateMachine>(&self) -> bool {
+        let fits = |answer| self.operation.input.has_same_results::<M>(answer, self.output);
+        self.expected.as_ref().is_some_and(|(answer, _)| fits(answer))
     }
 }
 
@@ -79,7 +79,7 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         Replay {
             model,
             copy: (model.machine)(),
-            last: Context { index: LogIndex::ZERO, term: Term(0), time: Duration::ZERO },
+            last: Context { index: LogIndex::ZERO, ..fixed_context::<M>() },
             version: 1,
             calls: history.operations().iter().peekable(),
             open: Vec::new(),
@@ -124,7 +124,7 @@ impl<'h, M: StateMachine> Replay<'h, M> {
             }
         }
         let count = self.open.len();
-        self.open.retain(|open| !open.is_explained());
+        self.open.retain(|open| !open.is_explained::<M>());
         self.explained += count - self.open.len();
         let misfit = self.open.iter().filter(|open| open.answered.time < until);
         if let Some(misfit) = misfit.min_by_key(|open| open.answered) {
@@ -135,16 +135,18 @@ impl<'h, M: StateMachine> Replay<'h, M> {
 
     fn apply(&mut self, version: u32, entry: &Told<Bytes>) -> Result<(), Failure> {
         self.last = entry.context;
-        advance(&mut self.copy, &mut self.version, version, &entry.context);
+        advance(&mut self.copy, &mut self.version, &entry.context);
         let Some((command, _)) = &entry.command else { return Ok(()) };
         let decoded = postcard::from_bytes(command)?;
-        let response = while_in_force(version, || self.copy.apply(&entry.context, decoded));
+        let response = self.copy.apply(&entry.context, decoded);
         let response = encode(&received_in(version, &response)?)?;
         // If several clients have sent the same command, this entry explains the earliest answer.
         // Later entries can explain the other answers.
         let same = self.open.iter_mut().filter(|open| open.is_command(command));
         let mut same: Vec<&mut Open<'_>> = same.collect();
-        let fitting = same.iter_mut().filter(|open| *open.output == response);
+        let fitting = same
+            .iter_mut()
+            .filter(|open| open.operation.input.has_same_results::<M>(open.output, &response));
         if let Some(open) = fitting.min_by_key(|open| open.answered) {
             open.expected = Some((response, entry.context));
             self.applied.push(open.operation);

@@ -262,6 +262,10 @@ impl Snapshots {
         if self.compaction.is_building() {
             return None;
         }
+        if state.is_outvoted && callers.wait_for_next_snapshot() {
+            callers.snapshot_begun();
+            callers.snapshot_ended(&Err(SnapshotError::Outvoted));
+        }
         let now = state.now;
         let log = self.measure_log(state, disk);
         self.is_applied = self.is_applied_in(&log);
@@ -329,7 +333,7 @@ impl Snapshots {
     /// records whether this duty waits for the log on disk to catch up.
     fn may_store(&mut self, state: &State) -> bool {
         self.waits_for_disk = state.is_ahead_of_disk();
-        !self.waits_for_disk && !state.is_unchecked()
+        !self.waits_for_disk && !state.checks_replay()
     }
 
     pub(super) fn waits_for_disk(&self) -> bool {

@@ -46,6 +46,8 @@ fn log() -> Vec<(u32, Told<Bytes>)> {
             index: LogIndex(index),
             term: Term(1),
             time: Duration::from_secs(2 * index + 1),
+            version: 1,
+            date: None,
         },
         at: Duration::from_secs(2 * index),
         command: command.map(|command| (encode(&command).unwrap(), Digest(0))),
