@@ -1,6 +1,5 @@
 //! The trait that a replicated service implements.
 
-use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
@@ -346,7 +345,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a digest of the state or of a part of it, which the nodes compare
     /// ([`crate::Options::divergence_check_entries`]). With the default `None`, they compare a hash of the state if
-    /// [`StateMachine::snapshot`] returns the view of [`crate::checked_snapshot_of`], and otherwise only the responses.
+    /// [`StateMachine::snapshot`] calls [`crate::checked_snapshot_of`], and otherwise only the responses.
     ///
     /// Commands wait until this method returns. So keep a running checksum, or digest only a part of the
     /// state, selected by [`Context::index`]. If you add or change a digest, use the new one only once a new
@@ -461,7 +460,7 @@ impl<M: ?Sized> fmt::Debug for Restorer<M> {
 }
 
 /// A frozen view of the state, from which the node writes a snapshot.
-pub trait SnapshotView: Any + Send {
+pub trait SnapshotView: Send + 'static {
     /// Writes the image (the snapshot data). The image should not be much larger than the state, and
     /// the method should need little memory.
     ///

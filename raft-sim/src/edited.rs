@@ -92,6 +92,14 @@ pub(crate) struct Conduct {
     pub(crate) wrong_answers: u64,
 }
 
+impl Conduct {
+    /// Installs the previous program for the next start, whose state is wrong only if it restores a wrong one.
+    pub(crate) fn go_back(&mut self) {
+        self.is_changed = false;
+        self.is_wrong = false;
+    }
+}
+
 #[derive(Clone, Default)]
 pub(crate) struct Installation(Arc<Mutex<Conduct>>);
 

@@ -211,7 +211,7 @@ impl Node<'_, '_> {
             self.id
         );
         self.add(Kind::Diverged, peer, &problem, IF_DIVERGED);
-        // Beside a witness, no majority of states can outvote the wrong one. So this finding must halt a rollout.
+        // Beside a witness, no majority can tell which node is wrong. So this finding must halt a rollout.
         if let Some(finding) = self.findings.last_mut().filter(|_| !status.witnesses().is_empty()) {
             finding.severity = Severity::Unsafe;
         }

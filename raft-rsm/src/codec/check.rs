@@ -43,6 +43,8 @@ pub(crate) enum Measured {
     Missed,
     /// The replica has no checksum, or must not be counted. The leader need not wait for it.
     Withheld,
+    /// The same, because the operator has switched off the replica's checks. So it serves, and is not listed.
+    Off,
 }
 
 impl Measured {

@@ -170,7 +170,8 @@ impl PeerMessage {
                 let measured = match tag & !1 {
                     CHECKSUM => Measured::Checksum(checksum),
                     MISSED => Measured::Missed,
-                    WITHHELD => Measured::Withheld,
+                    WITHHELD if checksum == 0 => Measured::Withheld,
+                    WITHHELD => Measured::Off,
                     _ => return PeerMessage::Unknown(index, checksum),
                 };
                 let aspect = if tag & 1 == 0 { Aspect::Responses } else { Aspect::State };
@@ -187,6 +188,7 @@ impl PeerMessage {
                     Measured::Checksum(checksum) => (CHECKSUM, checksum),
                     Measured::Missed => (MISSED, 0),
                     Measured::Withheld => (WITHHELD, 0),
+                    Measured::Off => (WITHHELD, 1),
                 };
                 let tag = u64::from(tag + aspect as u8) << INDEX_BITS;
                 (LogIndex(tag + index.0 % (1 << INDEX_BITS)), checksum)

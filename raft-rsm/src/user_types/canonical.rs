@@ -105,7 +105,7 @@ impl<'a, const FORM: u8> Writer<'a, FORM> {
             len > 1 && if FORM == SORTED { is_hash_table(name) } else { is_unordered(name) };
         let sum = is_unordered.then_some(0);
         let start = self.bytes.len();
-        Ok(Collection { start, sum, last: start..start, items: Vec::new(), writer: self })
+        Ok(Collection { start, sum, count: 0, last: start..start, items: Vec::new(), writer: self })
     }
 }
 
@@ -116,6 +116,8 @@ struct Collection<'a, const FORM: u8> {
     start: usize,
     /// The sum of the items' hashes. `None` if the items keep their order.
     sum: Option<u64>,
+    /// With [`FOLDED`], the number of items so far.
+    count: usize,
     /// The latest item, which `sum` lacks. The processor would stall if it read bytes right after writing them. At
     /// first the range is empty, and so has the hash 0.
     last: Range<usize>,
@@ -136,8 +138,13 @@ impl<const FORM: u8> Collection<'_, FORM> {
                 false => *sum = sum.wrapping_add(hash(&self.writer.bytes[previous])),
             }
         }
-        if FORM == FOLDED && self.writer.bytes.len() - self.start >= FOLD_BYTES {
-            self.fold();
+        if FORM == FOLDED {
+            self.count += 1;
+            let bytes = self.writer.bytes.len() - self.start;
+            // A `Vec<u8>` must have the hash of `Bytes`, because a program may replace one by the other.
+            if bytes >= FOLD_BYTES && bytes != self.count {
+                self.fold();
+            }
         }
         Ok(())
     }

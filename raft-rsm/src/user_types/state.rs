@@ -3,9 +3,11 @@
 mod flavors;
 mod pipe;
 
-use std::any::{Any, type_name};
+use std::any::type_name;
+use std::cell::RefCell;
 use std::error::Error;
 use std::io::{self, BufReader, Read, Write};
+use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,9 +19,10 @@ use super::canonical;
 use super::check::{RoundTrip, Unfit, check_with};
 use super::remedy::{STORED, UNCHECKED_IMAGE};
 use super::self_describing::keeping_order;
-use super::shape::images::{StateShape, read_as};
+use super::shape::images::{StateShape, read_as, scoped};
 use super::shape::trace::Traceable;
 use crate::panics::catch;
+use crate::sync::lock;
 use crate::{SnapshotView, versions};
 
 /// Implements [`StateMachine::snapshot`](crate::StateMachine::snapshot): clones `state`, and returns a
@@ -56,29 +59,76 @@ pub fn checked_snapshot_of<T>(state: &T) -> Box<dyn SnapshotView>
 where
     T: Serialize + DeserializeOwned + Clone + Send + 'static,
 {
-    Box::new(CheckedView(Box::new(state.clone())))
+    let view = CheckedView(Arc::new(Mutex::new(state.clone())));
+    CREATED.with_borrow_mut(|created| created.iter_mut().for_each(|it| it.push(view.clone())));
+    Box::new(view)
 }
 
 /// The view of [`checked_snapshot_of`].
-pub(crate) struct CheckedView(Box<dyn CheckedState>);
+#[derive(Clone)]
+struct CheckedView(Arc<Mutex<dyn CheckedState>>);
 
-impl CheckedView {
-    /// Returns the state in `view`, unless a user has written that view.
-    pub(crate) fn state_in(view: &dyn SnapshotView) -> Option<&dyn CheckedState> {
-        <dyn Any>::downcast_ref::<CheckedView>(view).map(|view| &*view.0)
+thread_local! {
+    /// Is set during [`CheckedParts::created_by`].
+    static CREATED: RefCell<Option<Vec<CheckedView>>> = const { RefCell::new(None) };
+}
+
+/// The views of [`checked_snapshot_of`] within a machine's view, which may compress them or join several.
+pub(crate) struct CheckedParts(Vec<CheckedView>);
+
+impl CheckedParts {
+    pub(crate) fn created_by<T>(snapshot: impl FnOnce() -> T) -> (T, CheckedParts) {
+        let (view, created) = scoped(&CREATED, Some(Vec::new()), snapshot);
+        (view, CheckedParts(created.unwrap_or_default()))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn shapes(&self) -> Vec<StateShape> {
+        let mut shapes = Vec::new();
+        for shape in self.0.iter().map(|part| lock(&part.0).shape()) {
+            if !shapes.contains(&shape) {
+                shapes.push(shape);
+            }
+        }
+        shapes
+    }
+
+    /// Returns `None` without a part, or if a part has no hash. The order of the parts does not count.
+    pub(crate) fn hash(&self) -> Option<u32> {
+        let hashes = self.0.iter().map(|part| lock(&part.0).canonical_hash());
+        hashes.reduce(|sum, hash| Some(sum?.wrapping_add(hash?)))?
     }
 }
 
 impl SnapshotView for CheckedView {
     fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
-        self.0.write_checked(image)
+        lock(&self.0).write_checked(image)
     }
 }
 
-pub(crate) trait CheckedState: Send {
+/// Discards this many bytes, and then fails.
+struct Sample(usize);
+
+const SAMPLE_BYTES: usize = 256 * 1024;
+
+impl Write for Sample {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = self.0.checked_sub(bytes.len()).ok_or(io::ErrorKind::WriteZero)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+trait CheckedState: Send {
     fn shape(&self) -> StateShape;
 
-    /// Returns `None` if the state cannot be serialized. Its next snapshot reports the cause.
+    /// Returns `None` if the state is unfit for a snapshot, because the corrected type will have other bytes.
     fn canonical_hash(&self) -> Option<u32>;
 
     fn write_checked(&self, image: &mut dyn Write) -> io::Result<()>;
@@ -90,6 +140,11 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> CheckedState for T {
     }
 
     fn canonical_hash(&self) -> Option<u32> {
+        // The write fails once the sample is full, so a large state is not decoded whole.
+        let sample = self.write_checked(&mut Sample(SAMPLE_BYTES));
+        if sample.is_err_and(|error| UnfitState::cause_of(&error).is_some()) {
+            return None;
+        }
         catch("`Serialize`", || canonical::hash_of(self)).ok()?.ok()
     }
 

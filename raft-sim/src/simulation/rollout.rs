@@ -145,6 +145,8 @@ impl Rollout {
         let has_default_interval = self.random.chance(0.5);
         for id in cluster.ids() {
             cluster.set_program(id, program(guard.installation(id)));
+            // An old version of the library compares nothing.
+            cluster.set_up(id, |setup| setup.options.version_max = u32::MAX);
             if has_default_interval {
                 let default = Options::new(id).divergence_check_entries;
                 cluster.set_up(id, |setup| setup.options.divergence_check_entries = default);
@@ -349,7 +351,7 @@ impl Story {
         let Story { cluster, guard, .. } = self;
         for id in changed {
             cluster.crash(*id, Crash::Killed);
-            guard.installation(*id).lock().is_changed = false;
+            guard.installation(*id).lock().go_back();
         }
         self.heal().await;
         let keeps = |id: &NodeId| may_keep && guard.installation(*id).lock().is_wrong;

@@ -177,7 +177,7 @@ fn database_of_another_cluster_is_refused() {
     let [mut own, mut other, mut twin] = [1; 3].map(stopped_site);
     // The same list of members gives the same cluster id.
     twin.set_list(own.list().clone());
-    for (site, count) in [(&mut own, 20), (&mut other, 5), (&mut twin, 5)] {
+    for (site, count) in [(&mut own, 8), (&mut other, 5), (&mut twin, 5)] {
         site.begin(1, Begin::Anew);
         site.add(1..=count);
         site.stop(1);
@@ -189,7 +189,7 @@ fn database_of_another_cluster_is_refused() {
     }
     fs::remove_dir_all(own.path("1/state")).unwrap();
     own.begin(1, Begin::Again);
-    own.wait_for_file(1, COUNT, "20");
+    own.wait_for_file(1, COUNT, "8");
 }
 
 #[test]

@@ -21,8 +21,8 @@ use crate::error::StopReason;
 use crate::replica::program_check::Expected;
 use crate::runtime::Job;
 use crate::storage::Evidence;
-use crate::user_types::state::CheckedView;
-use crate::{Context, SnapshotView, versions};
+use crate::user_types::state::CheckedParts;
+use crate::{Context, versions};
 
 /// After a hash of the state, the next one waits for this many times its duration. So it takes 1 % of a core, which
 /// leaves room for the copies that a persistent collection makes meanwhile.
@@ -66,15 +66,15 @@ impl Checks {
 
 struct Unhashed {
     index: LogIndex,
-    view: Box<dyn SnapshotView>,
+    parts: CheckedParts,
     version: u32,
     clone_time: Duration,
 }
 
 impl Unhashed {
     fn hash(&self) -> Measured {
-        let hash = || CheckedView::state_in(&*self.view)?.canonical_hash();
-        versions::write_in(self.version, hash).0.map_or(Measured::Withheld, Measured::Checksum)
+        let (hash, _) = versions::write_in(self.version, || self.parts.hash());
+        hash.map_or(Measured::Withheld, Measured::Checksum)
     }
 }
 
@@ -172,10 +172,11 @@ impl Applier {
             return None;
         }
         let began_at = self.shared.tasks.runtime.now();
-        let (view, _) = versions::write_in(self.version, || self.machine.snapshot());
+        let snapshot = || CheckedParts::created_by(|| self.machine.snapshot());
+        let ((_, parts), _) = versions::write_in(self.version, snapshot);
         let clone_time = self.shared.tasks.runtime.now().saturating_sub(began_at);
-        self.checks.has_own_view = CheckedView::state_in(&*view).is_none();
-        let unhashed = Box::new(Unhashed { index, view, version: self.version, clone_time });
+        self.checks.has_own_view = parts.is_empty();
+        let unhashed = Box::new(Unhashed { index, parts, version: self.version, clone_time });
         // A replay must not pass a record before it has compared its state.
         let is_recorded = later.is_some_and(|it| it.records[Aspect::State].has_point_at(index));
         if is_recorded || self.checks.has_own_view {
@@ -252,6 +253,7 @@ impl Applier {
         let standing = if is_exempt { Default::default() } else { comparison.standing };
         let is_reached = check.index() <= comparison.check.index();
         let own = ASPECTS.map(|aspect| match comparison.own_at(aspect, check.asked[aspect]) {
+            _ if !self.checksum.is_on => Some(Measured::Off),
             // Replicas that differ from an undisputed record must not form a majority.
             _ if is_exempt || standing.contains(&Standing::Refuted) => Some(Measured::Withheld),
             None if is_reached && checks.hashing.is_none() => Some(Measured::Missed),

@@ -162,7 +162,7 @@ impl Applier {
             provenance: Provenance {
                 last_command: self.checks.last_command,
                 comparison: self.checks.comparison.clone(),
-                shape: None,
+                shapes: Vec::new(),
             },
         };
         (SnapshotMeta::new(self.applied, self.configuration.clone()), header)

@@ -81,7 +81,7 @@ impl Applier {
         let problem = format!(
             "up to entry {index}, this program {difference} than the first run did, so it may change acknowledged \
              data; {GO_BACK}, because a new rule in `apply` must depend on `Context::version`; {FINISHED_ROLLOUT}; \
-             {UNREPEATABLE}; if only this node differs, let it join again with an empty disk; {}",
+             {UNREPEATABLE}; if only this node differs, see docs/upgrade-checks.md; {}",
             self.how_to_accept()
         );
         StopReason::Unreadable {
@@ -101,12 +101,11 @@ impl Applier {
         last: EntryId,
         header: &ImageHeader,
         image: &mut dyn Read,
-        image_bytes: u64,
     ) -> io::Result<()> {
         let of_baseline =
             self.replay.as_mut().and_then(|it| it.state.take_if(|(of, _)| *of == last));
-        let of_baseline = of_baseline.as_ref().and_then(|(_, it)| it.of_whole(image_bytes));
-        let stored = header.provenance.shape_unless(self.checks.last_acceptance()).or(of_baseline);
+        let of_header = header.provenance.shapes_unless(self.checks.last_acceptance());
+        let stored = of_baseline.as_ref().map_or(of_header, |(_, it)| &it.shapes);
         let remedy = format!("{GO_BACK}; {}", self.how_to_accept());
         let restore = || versions::read_in(header.version, || self.machine.restore(image));
         shape::while_reading(stored, &remedy, restore)

@@ -244,7 +244,7 @@ impl Applier {
             catch("`StateMachine::snapshot`", || self.freeze().write_to(&mut image, true))?;
         written.map_err(|error| with_causes(&error))?.map_err(|reason| reason.to_string())?;
         let (meta, _) = self.position();
-        try_reading(|| self.read_state(meta, &mut image.as_slice(), image.len() as u64))?;
+        try_reading(|| self.read_state(meta, &mut image.as_slice()))?;
         // The head of the image depends on the responses, so the checksum leaves it out.
         let mut rest = image.as_slice();
         read_state(&mut rest, self.own_version).map_err(|error| with_causes(&error))?;

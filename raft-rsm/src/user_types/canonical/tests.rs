@@ -125,6 +125,8 @@ fn hash_of_a_large_state_depends_on_each_item_but_not_on_the_order_of_a_table() 
         let table: HashMap<u32, u32> = (0..).zip(list.iter().copied()).collect();
         [super::hash_of(&list).unwrap(), super::hash_of(&table).unwrap()]
     };
+    let bytes = vec![200_u8; 50_000];
+    assert_eq!(super::hash_of(&bytes), super::hash_of(&bytes::Bytes::from(bytes)));
     let unchanged = hash(u32::MAX);
     assert_eq!(hash(u32::MAX), unchanged);
     for changed in [0, 25_000, 49_999] {

@@ -29,27 +29,18 @@ impl StateShape {
 /// `checked_snapshot_of` has written one *section* of the image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StateShapes {
-    shapes: Vec<StateShape>,
+    pub(crate) shapes: Vec<StateShape>,
     /// The length in bytes, the CRC32, the version and the index in `shapes`.
     sections: Vec<(u64, u32, u32, u32)>,
 }
 
-impl StateShapes {
-    /// Returns the shape of a machine's image of this length, if that consists of one section.
-    pub(crate) fn of_whole(&self, image_bytes: u64) -> Option<&StateShape> {
-        self.shapes
-            .first()
-            .filter(|_| matches!(self.sections[..], [(bytes, ..)] if bytes == image_bytes))
-    }
-}
-
 thread_local! {
-    /// The shape of the image that this thread reads, and the advice after a refusal.
-    static READING: RefCell<Option<(StateShape, String)>> = const { RefCell::new(None) };
+    /// The shapes in the image that this thread reads, and the advice after a refusal.
+    static READING: RefCell<Option<(Vec<StateShape>, String)>> = const { RefCell::new(None) };
 }
 
 /// Sets `variable` during `work`, and also returns its last value.
-pub(super) fn scoped<S, T>(
+pub(in crate::user_types) fn scoped<S, T>(
     variable: &'static LocalKey<RefCell<Option<S>>>,
     value: Option<S>,
     work: impl FnOnce() -> T,
@@ -59,13 +50,9 @@ pub(super) fn scoped<S, T>(
     (work(), variable.take())
 }
 
-/// Calls `read`, in which `restore_into` refuses a type that would misread `stored`, and advises `remedy`.
-pub(crate) fn while_reading<T>(
-    stored: Option<&StateShape>,
-    remedy: &str,
-    read: impl FnOnce() -> T,
-) -> T {
-    scoped(&READING, stored.map(|shape| (shape.clone(), remedy.to_owned())), read).0
+/// Calls `read`, in which `restore_into` refuses a type that would misread each of `stored`, and advises `remedy`.
+pub(crate) fn while_reading<T>(stored: &[StateShape], remedy: &str, read: impl FnOnce() -> T) -> T {
+    scoped(&READING, Some((stored.to_vec(), remedy.to_owned())), read).0
 }
 
 /// Lets `decode` read an image as the type `state`.
@@ -75,15 +62,21 @@ pub(in crate::user_types) fn read_as(
     state: Traceable,
     decode: &mut dyn FnMut() -> io::Result<()>,
 ) -> io::Result<Option<String>> {
-    let shape = || state.shape();
-    let reading = READING.with_borrow(Clone::clone).filter(|(stored, _)| stored.0 != shape());
+    let (stored, remedy) = READING.with_borrow(Clone::clone).unwrap_or_default();
     // A `Deserialize` within the state may call `restore_into` on a part of it.
-    let mut decode = || while_reading(None, "", &mut *decode);
-    let Some((StateShape(stored), remedy)) = reading else { return decode().map(|()| None) };
+    let mut decode = || while_reading(&[], "", &mut *decode);
+    if stored.is_empty() || stored.contains(&StateShape::of(state)) {
+        return decode().map(|()| None);
+    }
     let refuse =
         |place| Err(io::Error::new(io::ErrorKind::InvalidData, format!("{place}; {remedy}")));
-    let old = Form { shape: &stored, version: versions::read(), steps: &Steps::default() };
-    let changes = compare(old, Form { shape: &shape(), ..old }, Subject::State);
+    let changes = stored.iter().map(|StateShape(stored)| {
+        let old = Form { shape: stored, version: versions::read(), steps: &Steps::default() };
+        compare(old, Form { shape: &state.shape(), ..old }, Subject::State)
+    });
+    // An image with several types does not tell which one comes next, so the closest one counts.
+    let changes =
+        changes.min_by_key(|it| (it.other.is_some(), it.misread.is_some())).unwrap_or_default();
     if let Some(place) = changes.misread {
         return refuse(place);
     }

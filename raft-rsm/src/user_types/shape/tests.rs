@@ -317,7 +317,7 @@ fn stored_shapes_keep_their_bytes() {
     assert_eq!(from_bytes_in(1, commands), Ok(CommandShapes::of::<Cheap>(7)));
     let state = b"\x01\x02\x0c\0\x01\0\x01\x01\x03\x20\0\0\x01\x01\x8d\xdf\x8b\x90\x0d\x01\0";
     let shapes = from_bytes_in::<StateShapes>(1, state).unwrap();
-    assert_eq!([1, 2].map(|bytes| shapes.of_whole(bytes)), [Some(&image_of::<u32>(&[]).1), None]);
+    assert_eq!(shapes.shapes, image_of::<u32>(&[]).1);
 }
 
 /// Returns a graph that may have cycles, indexes out of range, and parts that do not fit their kind.
@@ -345,7 +345,7 @@ test_support::properties! {
     }
 }
 
-type Image = (Vec<u8>, StateShape);
+type Image = (Vec<u8>, Vec<StateShape>);
 
 fn restore<T: DeserializeOwned + Default>(mut bytes: &[u8]) -> io::Result<T> {
     let mut state = T::default();
@@ -353,19 +353,17 @@ fn restore<T: DeserializeOwned + Default>(mut bytes: &[u8]) -> io::Result<T> {
 }
 
 fn error_of<T: DeserializeOwned + Default>((bytes, shape): &Image) -> Option<String> {
-    while_reading(Some(shape), "go back", || restore::<T>(bytes))
-        .err()
-        .map(|error| error.to_string())
+    while_reading(shape, "go back", || restore::<T>(bytes)).err().map(|error| error.to_string())
 }
 
 fn image_of<T: DeserializeOwned>(bytes: &[u8]) -> Image {
-    (bytes.to_vec(), StateShape::of(Traceable::of::<T>()))
+    (bytes.to_vec(), vec![StateShape::of(Traceable::of::<T>())])
 }
 
 #[test]
 fn misread_image_keeps_the_state_and_allows_a_fallback() {
     let (bytes, stored) = image_of::<u32>(&to_bytes_in(1, &5000_u32).unwrap());
-    while_reading(Some(&stored), "go back", || {
+    while_reading(&stored, "go back", || {
         let mut state = 7_i32;
         let error = restore_into(&mut state, &mut &bytes[..]).unwrap_err();
         assert_eq!(
@@ -396,6 +394,13 @@ fn early_error_in_a_long_image_is_explained() {
 #[test]
 fn field_may_be_added_to_a_struct_that_the_image_lacks() {
     assert_eq!(error_of::<(u32, Vec<Middle>)>(&image_of::<(u32, Vec<Sale>)>(&[7, 0])), None);
+}
+
+#[test]
+fn image_with_several_types_refuses_only_a_type_that_fits_none() {
+    let image = (vec![2], [image_of::<u32>(&[]).1, image_of::<i32>(&[]).1].concat());
+    assert_eq!([error_of::<u64>(&image), error_of::<i32>(&image)], [None, None]);
+    assert_says(error_of::<u8>(&image).as_deref(), "`u32` would be read as `u8`");
 }
 
 #[test]

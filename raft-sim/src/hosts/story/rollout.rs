@@ -54,9 +54,8 @@ impl Story<'_> {
             world.settle(&all, &[]).await;
         }
         world.until(RECOVERS_WITHIN, || self.is_kept_out(host)).await;
-        installation.lock().is_changed = false;
+        installation.lock().go_back();
         world.restart(host, any_crash(random));
-        installation.lock().is_wrong = false;
         // An outvoted replica that has stored its wrong state needs an empty disk.
         let keeps = || installation.lock().is_wrong && !is_replay;
         world

@@ -120,9 +120,6 @@ impl Checker for Guard {
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "it looks at a few of all events")]
     fn observe(&mut self, now: Duration, before: &View, event: &Event) -> Result<(), String> {
-        if let Event::Started { node, .. } = event {
-            self.installation(*node).lock().is_wrong = false;
-        }
         let is_unexpected_stop = match event {
             Event::Stopped { node, reason: StopReason::Unreadable { .. }, was_asked: false } => {
                 !self.justifies_refusal(*node)

@@ -47,7 +47,7 @@ impl Story {
         let pause = *self.rollout.random.choose(&[Duration::ZERO, PAUSE, 20 * PAUSE]);
         for id in &changed {
             self.cluster.crash(*id, Crash::Killed);
-            self.guard.installation(*id).lock().is_changed = false;
+            self.guard.installation(*id).lock().go_back();
             let end = self.cluster.now() + pause;
             join(self.work_until(end), self.supervise(members, end)).await;
         }

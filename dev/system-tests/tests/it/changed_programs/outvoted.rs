@@ -1,8 +1,8 @@
 //! An outvoted node answers nothing until its results agree again.
 
-use raft_rsm::{NodeId, SnapshotError, block_on};
+use raft_rsm::{MembershipChange, NodeId, SnapshotError, block_on};
 use test_cluster::Kind;
-use test_support::eventually;
+use test_support::{TIME_LIMIT, eventually};
 
 use super::ledger::LARGE;
 use super::ledger::Program::{self, First, Quiet, Reworded, Stricter};
@@ -205,8 +205,8 @@ fn outvoted_node_still_counts_for_the_quorum() {
     site.is_outvoted(3);
 }
 
-#[test]
-fn outvoted_node_beside_a_witness_does_not_take_over() {
+/// Returns the site and its outvoted node, after the other full node has stopped.
+fn outvoted_beside_a_witness() -> (Site, u64) {
     let mut site = Site::stopped(Kind::Files, ALL.len(), machines(First, false));
     site.set_options(|options| options.witness = options.core.id == NodeId(3)).found(&ALL);
     site.add(1);
@@ -215,6 +215,22 @@ fn outvoted_node_beside_a_witness_does_not_take_over() {
     let loser = eventually("a verdict", || site.nodes[&1].status().outvoted.first().copied()).0;
     site.is_outvoted(loser);
     site.stop(3 - loser);
+    (site, loser)
+}
+
+#[test]
+fn outvoted_node_beside_a_witness_takes_over_after_the_removal_of_the_other() {
+    let (site, loser) = outvoted_beside_a_witness();
+    let removal = MembershipChange::Remove(NodeId(3 - loser));
+    eventually("the removal", || {
+        block_on(site.client.change_membership(&removal, TIME_LIMIT)).ok()
+    });
+    eventually("an answer", || site.stale_sum(loser));
+}
+
+#[test]
+fn outvoted_node_beside_a_witness_does_not_take_over() {
+    let (mut site, loser) = outvoted_beside_a_witness();
     site.run(&[loser], if loser == 1 { First } else { Stricter });
     site.is_outvoted(loser);
     site.run(&[1, 2], First);

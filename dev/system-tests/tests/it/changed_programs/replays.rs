@@ -96,9 +96,7 @@ fn changed_replay_is_refused_on_hosts_and_on_an_own_storage() {
         let mut site = ledgers(kind, &ALL, First, 1024);
         site.add(LARGE);
         site.all_show(LARGE + 1);
-        site.wait_for(&ALL, |it| {
-            it.responses_compared == Some(it.last.index) && it.durable == it.last.index
-        });
+        site.wait_for_record(&ALL);
         site.run(&[3], Quiet);
         assert!(site.problem(3).contains("builds another state"));
         site.run(&[3], First);
@@ -112,9 +110,7 @@ fn first_stale_answer_after_a_restart_has_the_last_command() {
         let mut site = ledgers(Kind::Files, ids, First, 1024);
         site.add(LARGE);
         site.all_show(LARGE + 1);
-        site.wait_for(ids, |status| {
-            status.applied == status.last.index && status.durable == status.applied
-        });
+        site.wait_for_record(ids);
         site.stop_all();
         site.run(&[1], First);
         assert_eq!(site.stale_sum(1), Some(LARGE + 1));

@@ -66,6 +66,8 @@ pub(super) struct Checks {
     /// The check that this leader has proposed and not applied yet.
     proposed: Option<LogIndex>,
     has_plans: bool,
+    /// When the leader tries again after the core has refused a check.
+    retry_at: Duration,
     ask_at: Duration,
 }
 
@@ -100,6 +102,9 @@ impl Checks {
         }
         state.is_outvoted = checked.is_outvoted;
         self.checked = checked;
+        self.raise_demand(state);
+        // Until the next run has decided, a shutdown must wait.
+        self.has_plans = state.leads();
     }
 
     pub(super) fn state_hashed(&mut self, pause: Duration, state: &State) {
@@ -205,6 +210,7 @@ impl Checks {
             Some(plan) => plan,
             None => self.plan(&tally, hurries, state),
         };
+        let due_at = due_at.max(self.retry_at);
         let unanswered = tally.unanswered();
         if due_at > state.now {
             self.has_plans = due_at != NEVER && !self.checked.check.is_accepting;
@@ -213,7 +219,11 @@ impl Checks {
         next.asked =
             next.asked.map(|at| if at == NEXT { state.node.last().index.next() } else { at });
         self.proposed = state.propose(Draft::check(&next)).ok().map(|id| id.index);
-        if self.proposed.is_some() { NEVER } else { state.after(PAUSE_MIN) }
+        if self.proposed.is_some() {
+            return NEVER;
+        }
+        self.retry_at = state.after(PAUSE_MIN);
+        self.retry_at.min(self.ask(unanswered, state))
     }
 
     fn tell_leader(&mut self, state: &mut State) {

@@ -35,6 +35,8 @@ fn healthy(template: &Status, count: u64) -> Survey {
         status.configuration = Configuration::of_members((1..=count).map(member), [], []);
         status.commit = LogIndex(10);
         status.applied = LogIndex(10);
+        status.responses_compared = None;
+        status.library_version = status.library_version_known;
         status.version_waits_for.clear();
         status.impaired.clear();
         (status.id, Ok(status))

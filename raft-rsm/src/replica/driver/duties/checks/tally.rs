@@ -117,7 +117,7 @@ impl<'a> Tally<'a> {
             // Without a majority, only states count: responses with a clock do no harm to the data.
             let chosen = match aspect {
                 Aspect::Responses => {
-                    next.split = split.or(next.split.filter(|_| majority.is_none()));
+                    next.split = split.or(self.last_split().filter(|_| majority.is_none()));
                     majority
                 }
                 Aspect::State => majority.or_else(|| split.and(self.first_unlisted(aspect))),
@@ -152,15 +152,22 @@ impl<'a> Tally<'a> {
         self.checksums(aspect).find(|(_, it)| *it != checksum).map(|(other, _)| [one, other])
     }
 
+    /// A dispute ends when one side leaves.
+    fn last_split(&self) -> Option<[NodeId; 2]> {
+        self.last.split.filter(|ids| ids.iter().all(|id| self.state.is_member(*id)))
+    }
+
     fn first_unlisted(&self, aspect: Aspect) -> Option<u32> {
         self.checksums(aspect).find(|(id, _)| !self.is_listed(*id)).map(|(_, checksum)| checksum)
     }
 
     /// A witness has no results. It stands in for a full voter that is down, but it decides no dispute.
     fn majority(&self, aspect: Aspect) -> Option<u32> {
+        let has_opponent =
+            |id| self.is_listed(id) && self.voters().any(|it| !self.is_listed(it.id));
         let is_peaceful = self.is_complete(aspect)
-            && self.split(aspect).or(self.last.split).is_none()
-            && !self.checksums(aspect).any(|(id, _)| self.is_listed(id));
+            && self.split(aspect).or(self.last_split()).is_none()
+            && !self.checksums(aspect).any(|(id, _)| has_opponent(id));
         self.checksums(aspect).map(|(_, checksum)| checksum).find(|checksum| {
             self.state.is_majority(|id| match self.state.is_witness(id) {
                 true => is_peaceful,
@@ -173,7 +180,7 @@ impl<'a> Tally<'a> {
         record.latest = Some(Point { index: self.last.asked[aspect], checksum });
         let differs = |it: &&Participant| match it.measured[aspect].and_then(Measured::checksum) {
             Some(own) => own != checksum,
-            None => record.outvoted.contains(&it.id),
+            None => record.outvoted.contains(&it.id) && it.measured[aspect] != Some(Measured::Off),
         };
         record.outvoted = self.members.iter().filter(differs).map(|it| it.id).collect();
         record.outvoted.sort_unstable();
