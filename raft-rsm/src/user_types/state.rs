@@ -86,6 +86,10 @@ impl CheckedParts {
         self.0.is_empty()
     }
 
+    pub(crate) fn are_small(&self) -> bool {
+        matches!(&self.0[..], [part] if lock(&part.0).is_small())
+    }
+
     pub(crate) fn shapes(&self) -> Vec<StateShape> {
         let mut shapes = Vec::new();
         for shape in self.0.iter().map(|part| lock(&part.0).shape()) {
@@ -112,7 +116,8 @@ impl SnapshotView for CheckedView {
 /// Discards this many bytes, and then fails.
 struct Sample(usize);
 
-const SAMPLE_BYTES: usize = 256 * 1024;
+/// A state of this size is hashed and read back within milliseconds.
+const SMALL_BYTES: usize = 256 * 1024;
 
 impl Write for Sample {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -128,7 +133,9 @@ impl Write for Sample {
 trait CheckedState: Send {
     fn shape(&self) -> StateShape;
 
-    /// Returns `None` if the state is unfit for a snapshot, because the corrected type will have other bytes.
+    fn is_small(&self) -> bool;
+
+    /// Returns `None` if a small state is unfit for a snapshot, because the corrected type will have other bytes.
     fn canonical_hash(&self) -> Option<u32>;
 
     fn write_checked(&self, image: &mut dyn Write) -> io::Result<()>;
@@ -139,10 +146,12 @@ impl<T: Serialize + DeserializeOwned + Send + 'static> CheckedState for T {
         StateShape::of(Traceable::of::<T>())
     }
 
+    fn is_small(&self) -> bool {
+        catch("`Serialize`", || write(self, &mut Sample(SMALL_BYTES)).is_ok()) == Ok(true)
+    }
+
     fn canonical_hash(&self) -> Option<u32> {
-        // The write fails once the sample is full, so a large state is not decoded whole.
-        let sample = self.write_checked(&mut Sample(SAMPLE_BYTES));
-        if sample.is_err_and(|error| UnfitState::cause_of(&error).is_some()) {
+        if self.is_small() && self.write_checked(&mut io::sink()).is_err() {
             return None;
         }
         catch("`Serialize`", || canonical::hash_of(self)).ok()?.ok()

@@ -28,7 +28,10 @@ use crate::{Context, versions};
 /// leaves room for the copies that a persistent collection makes meanwhile.
 const PAUSE_PER_HASH: u32 = 100;
 
-/// The same for the clone of the state, during which all commands wait.
+/// The hash of a small state is slow only if its thread was interrupted.
+const SMALL_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Like [`PAUSE_PER_HASH`], for the clone of the state, during which all commands wait.
 const PAUSE_PER_CLONE: u32 = 1000;
 
 #[derive(Default)]
@@ -197,9 +200,12 @@ impl Applier {
             let began_at = runtime.now();
             let measured = unhashed.hash();
             let Unhashed { index, clone_time, .. } = *unhashed;
+            let pause_max =
+                if unhashed.parts.are_small() { SMALL_PAUSE_MAX } else { Duration::MAX };
             drop(unhashed);
             let for_hash = runtime.now().saturating_sub(began_at).saturating_mul(PAUSE_PER_HASH);
-            let pause = for_hash.saturating_add(clone_time.saturating_mul(PAUSE_PER_CLONE));
+            let pause =
+                for_hash.min(pause_max).saturating_add(clone_time.saturating_mul(PAUSE_PER_CLONE));
             queue.report(Report::Hashed(Hashed { index, measured, pause }));
         });
     }
