@@ -1,5 +1,6 @@
 //! The trait that a replicated service implements.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
@@ -460,7 +461,7 @@ impl<M: ?Sized> fmt::Debug for Restorer<M> {
 }
 
 /// A frozen view of the state, from which the node writes a snapshot.
-pub trait SnapshotView: Send + 'static {
+pub trait SnapshotView: Any + Send {
     /// Writes the image (the snapshot data). The image should not be much larger than the state, and
     /// the method should need little memory.
     ///

@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 use self::compare::{Subject, compare};
 pub(crate) use self::exchange::{Exchange, MachineShapes, TypesDigest};
 use self::graph::{Kind, Shape};
-pub(crate) use self::images::{StateShape, StateShapes, while_reading};
+pub(crate) use self::images::{StateShapes, StateTypes, while_reading};
 use self::layout::{Form, Steps};
 pub(crate) use self::skipped::{DroppedFields, skipped_keys};
 use self::trace::Traceable;

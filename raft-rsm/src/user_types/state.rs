@@ -3,7 +3,7 @@
 mod flavors;
 mod pipe;
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::cell::RefCell;
 use std::error::Error;
 use std::io::{self, BufReader, Read, Write};
@@ -19,7 +19,7 @@ use super::canonical;
 use super::check::{RoundTrip, Unfit, check_with};
 use super::remedy::{STORED, UNCHECKED_IMAGE};
 use super::self_describing::keeping_order;
-use super::shape::images::{StateShape, read_as, scoped};
+use super::shape::images::{StateShape, StateTypes, read_as, scoped};
 use super::shape::trace::Traceable;
 use crate::panics::catch;
 use crate::sync::lock;
@@ -37,7 +37,7 @@ use crate::{SnapshotView, versions};
 /// decoded, has leftover bytes or changes a variant, the node [refuses the snapshot][refused] and keeps its
 /// log. Wrap such a type in [`SelfDescribing`](crate::SelfDescribing).
 ///
-/// If `snapshot` returns this view itself, the nodes also compare a hash of their states, and the image records its
+/// If `snapshot` calls this function, the nodes also compare a hash of their states, and the image records its
 /// type. So `state` must be equal on all nodes, apart from the order within maps and sets.
 ///
 /// A field that is added in a later version of the state machine must be marked with [`Since`](crate::Since).
@@ -90,14 +90,14 @@ impl CheckedParts {
         matches!(&self.0[..], [part] if lock(&part.0).is_small())
     }
 
-    pub(crate) fn shapes(&self) -> Vec<StateShape> {
+    pub(crate) fn types_in(&self, view: &dyn SnapshotView) -> StateTypes {
         let mut shapes = Vec::new();
         for shape in self.0.iter().map(|part| lock(&part.0).shape()) {
             if !shapes.contains(&shape) {
                 shapes.push(shape);
             }
         }
-        shapes
+        StateTypes { shapes, is_whole: <dyn Any>::is::<CheckedView>(view) }
     }
 
     /// Returns `None` without a part, or if a part has no hash. The order of the parts does not count.

@@ -47,8 +47,8 @@ pub(super) struct Checks {
     pub(super) last_command: LogIndex,
     pub(super) comparison: Option<Box<Comparison>>,
     pub(super) is_outvoted: bool,
-    /// Whether the machine has returned a view that cannot be hashed.
-    has_own_view: bool,
+    /// Whether the machine has returned a view that cannot be hashed. A snapshot or a migration causes another try.
+    pub(super) has_own_view: bool,
     /// The check whose state another thread is hashing.
     hashing: Option<LogIndex>,
     /// The latest state that waits for that thread.
@@ -254,6 +254,11 @@ impl Applier {
         }
         let check = checks.last().cloned().unwrap_or_default();
         let comparison = checks.comparison.get_or_insert_default();
+        if !self.checksum.is_on {
+            // The operator may correct the program meanwhile.
+            comparison.own = Default::default();
+            comparison.standing = Default::default();
+        }
         comparison.standing = ASPECTS.map(|aspect| standing(comparison, &check, aspect, checks.id));
         let is_exempt = checks.accepts > check.accepted || !self.checksum.is_on;
         let standing = if is_exempt { Default::default() } else { comparison.standing };

@@ -19,7 +19,7 @@ use futures::channel::oneshot;
 use raft_core::{Configuration, LogIndex, SnapshotMeta};
 
 use super::query::PanicRule;
-use super::{Applier, Frozen, Installed, Query, Report};
+use super::{Answer, Applier, Frozen, Installed, Query, Report};
 use crate::ClusterId;
 use crate::codec::image::{ImageHeader, Provenance};
 use crate::error::{StopReason, is_full, with_causes};
@@ -29,6 +29,7 @@ use crate::replica::sessions::Sessions;
 use crate::runtime::Job;
 use crate::storage::{Evidence, StateFolder};
 use crate::sync::lock;
+use crate::user_types::shape::StateTypes;
 use crate::versions::Rules;
 
 /// A database that has asked for a commit is expected to ask again within this many entries.
@@ -162,7 +163,7 @@ impl Applier {
             provenance: Provenance {
                 last_command: self.checks.last_command,
                 comparison: self.checks.comparison.clone(),
-                shapes: Vec::new(),
+                types: StateTypes::default(),
             },
         };
         (SnapshotMeta::new(self.applied, self.configuration.clone()), header)
@@ -379,11 +380,16 @@ impl Applier {
             && let Some((read, _)) = commits.waiting.pop_front()
         {
             match (read, commits.reader.clone().filter(|_| is_committed)) {
+                (Read::Query(query) | Read::Waited(query), _) if self.checks.is_outvoted => {
+                    self.answer(Answer::Outvoted(query.id));
+                }
                 (Read::Query(query) | Read::Waited(query), Some(reader)) => {
                     self.pass_to_reader(query, reader)
                 }
                 (Read::Query(query) | Read::Waited(query), None) => self.answer_here(query),
-                (Read::Freeze(sender), _) if is_committed => drop(sender.send(self.freeze())),
+                (Read::Freeze(sender), _) if is_committed && !self.checks.is_outvoted => {
+                    drop(sender.send(self.freeze()))
+                }
                 // Dropping the sender makes the snapshot transfer fail. The core then begins another
                 // transfer.
                 (Read::Freeze(_), _) => {}

@@ -104,8 +104,8 @@ impl Applier {
     ) -> io::Result<()> {
         let of_baseline =
             self.replay.as_mut().and_then(|it| it.state.take_if(|(of, _)| *of == last));
-        let of_header = header.provenance.shapes_unless(self.checks.last_acceptance());
-        let stored = of_baseline.as_ref().map_or(of_header, |(_, it)| &it.shapes);
+        let of_header = header.provenance.types_unless(self.checks.last_acceptance());
+        let stored = of_baseline.map_or(of_header, |(_, it)| it.into());
         let remedy = format!("{GO_BACK}; {}", self.how_to_accept());
         let restore = || versions::read_in(header.version, || self.machine.restore(image));
         shape::while_reading(stored, &remedy, restore)

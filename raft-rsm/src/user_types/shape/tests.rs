@@ -317,7 +317,7 @@ fn stored_shapes_keep_their_bytes() {
     assert_eq!(from_bytes_in(1, commands), Ok(CommandShapes::of::<Cheap>(7)));
     let state = b"\x01\x02\x0c\0\x01\0\x01\x01\x03\x20\0\0\x01\x01\x8d\xdf\x8b\x90\x0d\x01\0";
     let shapes = from_bytes_in::<StateShapes>(1, state).unwrap();
-    assert_eq!(shapes.shapes, image_of::<u32>(&[]).1);
+    assert_eq!(StateTypes::from(shapes).shapes, image_of::<u32>(&[]).1.shapes);
 }
 
 /// Returns a graph that may have cycles, indexes out of range, and parts that do not fit their kind.
@@ -345,7 +345,7 @@ test_support::properties! {
     }
 }
 
-type Image = (Vec<u8>, Vec<StateShape>);
+type Image = (Vec<u8>, StateTypes);
 
 fn restore<T: DeserializeOwned + Default>(mut bytes: &[u8]) -> io::Result<T> {
     let mut state = T::default();
@@ -353,17 +353,22 @@ fn restore<T: DeserializeOwned + Default>(mut bytes: &[u8]) -> io::Result<T> {
 }
 
 fn error_of<T: DeserializeOwned + Default>((bytes, shape): &Image) -> Option<String> {
-    while_reading(shape, "go back", || restore::<T>(bytes)).err().map(|error| error.to_string())
+    while_reading(shape.clone(), "go back", || restore::<T>(bytes))
+        .err()
+        .map(|error| error.to_string())
 }
 
 fn image_of<T: DeserializeOwned>(bytes: &[u8]) -> Image {
-    (bytes.to_vec(), vec![StateShape::of(Traceable::of::<T>())])
+    (
+        bytes.to_vec(),
+        StateTypes { shapes: vec![images::StateShape::of(Traceable::of::<T>())], is_whole: true },
+    )
 }
 
 #[test]
 fn misread_image_keeps_the_state_and_allows_a_fallback() {
     let (bytes, stored) = image_of::<u32>(&to_bytes_in(1, &5000_u32).unwrap());
-    while_reading(&stored, "go back", || {
+    while_reading(stored, "go back", || {
         let mut state = 7_i32;
         let error = restore_into(&mut state, &mut &bytes[..]).unwrap_err();
         assert_eq!(
@@ -371,8 +376,9 @@ fn misread_image_keeps_the_state_and_allows_a_fallback() {
             "a stored value of type `u32` would be read as `i32`; go back"
         );
         assert_eq!(state, 7);
-        assert_eq!(restore::<u32>(&bytes).unwrap(), 5000);
-    });
+        restore::<u32>(&bytes).map(|state| assert_eq!(state, 5000))
+    })
+    .unwrap();
     assert_eq!(restore::<i32>(&bytes).unwrap(), 2500, "no check outside the scope");
 }
 
@@ -397,10 +403,16 @@ fn field_may_be_added_to_a_struct_that_the_image_lacks() {
 }
 
 #[test]
-fn image_with_several_types_refuses_only_a_type_that_fits_none() {
-    let image = (vec![2], [image_of::<u32>(&[]).1, image_of::<i32>(&[]).1].concat());
-    assert_eq!([error_of::<u64>(&image), error_of::<i32>(&image)], [None, None]);
-    assert_says(error_of::<u8>(&image).as_deref(), "`u32` would be read as `u8`");
+fn image_with_parts_is_refused_only_if_a_stored_type_is_not_read() {
+    let shapes = [image_of::<u32>(&[]).1.shapes, image_of::<i32>(&[]).1.shapes].concat();
+    let read = |last: fn() -> io::Result<()>| {
+        while_reading(StateTypes { shapes: shapes.clone(), is_whole: false }, "", || {
+            // The program has written the first part by hand.
+            restore::<u8>(&[2]).and(restore::<u64>(&[2])).and(last())
+        })
+    };
+    read(|| restore::<i32>(&[2]).map(drop)).unwrap();
+    read(|| restore::<f32>(&[2; 4]).map(drop)).unwrap_err();
 }
 
 #[test]

@@ -86,12 +86,12 @@ impl Guard {
     fn justifies_refusal(&self, id: NodeId) -> bool {
         self.count("refused replays");
         let phase = self.lock().phase;
-        let is_wrong = self.installation(id).lock().is_wrong;
+        let Conduct { is_changed, is_wrong, .. } = *self.installation(id).lock();
         match phase {
             Phase::Unchanged | Phase::Accepted => false,
-            Phase::Outvoted | Phase::Replay => is_wrong,
+            Phase::Outvoted | Phase::Replay => is_changed || is_wrong,
             // A wrong state that has spread may have become undisputed.
-            Phase::Unnoticed | Phase::Unfinished => is_wrong || self.has_spread(),
+            Phase::Unnoticed | Phase::Unfinished => is_changed || is_wrong || self.has_spread(),
         }
     }
 

@@ -1,8 +1,10 @@
 //! An outvoted node answers nothing until its results agree again.
 
-use raft_rsm::{MembershipChange, NodeId, SnapshotError, block_on};
+use std::assert_matches;
+
+use raft_rsm::{BackupError, MembershipChange, NodeId, SnapshotError, block_on};
 use test_cluster::Kind;
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, eventually, wait_until};
 
 use super::ledger::LARGE;
 use super::ledger::Program::{self, First, Quiet, Reworded, Stricter};
@@ -88,12 +90,45 @@ fn outvoted_node_stays_out_while_its_peers_are_down() {
 }
 
 #[test]
-fn outvoted_node_takes_no_snapshot() {
+fn outvoted_node_takes_no_snapshot_and_sends_no_backup() {
     let mut site = with_outvoted_node(Kind::Files);
     site.run(&[3], Stricter);
     site.is_outvoted(3);
     assert_eq!(block_on(site.nodes[&3].snapshot()), Err(SnapshotError::Outvoted));
     assert_eq!(site.nodes[&3].status().snapshot, None);
+    let backup = block_on(site.client.back_up(NodeId(3), &site.path("backup"), |_, _| ()));
+    assert_matches!(backup, Err(BackupError::Outvoted(NodeId(3))));
+}
+
+#[test]
+fn backup_of_a_node_that_lacks_committed_commands_fails() {
+    let site = ledgers(Kind::Files, &ALL, First, 1024);
+    let removal = MembershipChange::Remove(NodeId(3));
+    eventually("the removal", || {
+        block_on(site.client.change_membership(&removal, TIME_LIMIT)).ok()
+    });
+    site.wait_for(&[3], |status| status.is_removed());
+    wait_until("the refusal", || {
+        site.add(1);
+        let target = tempfile::tempdir().unwrap();
+        let backup = block_on(site.client.back_up(NodeId(3), target.path(), |_, _| ()));
+        matches!(backup, Err(BackupError::Outdated { .. }))
+    });
+}
+
+#[test]
+fn node_with_a_database_returns_after_a_correction_without_checks() {
+    let mut site = ledgers_with_databases(OFTEN);
+    site.run(&[3], Reworded);
+    site.add(1);
+    outvote_node_3(&site);
+    for check_entries in [0, OFTEN] {
+        site.set_options(options(check_entries, None));
+        site.run(&ALL, First);
+        site.add(0);
+        all_agree(&site);
+        site.nodes.values().for_each(|node| _ = block_on(node.snapshot()).unwrap());
+    }
 }
 
 #[test]

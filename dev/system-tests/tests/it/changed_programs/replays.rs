@@ -182,9 +182,14 @@ fn accepts_one_change(steps: &[&[u64]], snapshots: &[u64]) {
         site.all_show(count * LARGE + 1);
         site.wait_for(&ALL, |status| status.outvoted.is_empty() && status.diverged.is_none());
     }
+    // A new node must not have to replay the commands of the previous program.
+    site.wait_for(&ALL, |status| status.snapshot.is_some());
     // The value is used up, so the next change is checked.
-    site.add(LARGE);
-    site.wait_for_protection(&[1], Stricter);
+    wait_until("a command after the snapshot", || {
+        site.add(LARGE);
+        site.wait_for_record(&ALL);
+        site.trial(1, Stricter).is_err_and(|it| it.contains(OTHER_RESULTS))
+    });
     refuse(&mut site, &[1], Stricter);
 }
 

@@ -59,6 +59,8 @@ pub(super) struct Checks {
     state_due_at: Duration,
     /// The pauses that the last two hashes have asked for.
     pauses: [Duration; 2],
+    /// The check that has ended the rollout of an accepted change, if this process has seen that rollout.
+    accepted_at: LogIndex,
     /// The last term in which this node has written checks. The following fields belong to it.
     led_in: Term,
     answers: SmallMap<NodeId, Answers>,
@@ -68,6 +70,7 @@ pub(super) struct Checks {
     has_plans: bool,
     /// When the leader tries again after the core has refused a check.
     retry_at: Duration,
+    has_questions: bool,
     ask_at: Duration,
 }
 
@@ -95,6 +98,9 @@ impl Checks {
                 self.told_in[aspect] = Term(0);
                 self.ask_at = state.after(CHECK_EACH);
             }
+        }
+        if before.check.is_accepting && !checked.check.is_accepting {
+            self.accepted_at = checked.check.index();
         }
         self.proposed.take_if(|index| *index <= checked.check.index());
         if checked.last_command < checked.check.index() {
@@ -150,6 +156,15 @@ impl Checks {
         *is_outvoted || check.split.is_some() || check.outvoted().next().is_some()
     }
 
+    /// Returns the end of an accepted change, once the voters have compared their results after it.
+    pub(super) fn finished_change(&self) -> LogIndex {
+        if self.checked.check.compared >= self.accepted_at {
+            self.accepted_at
+        } else {
+            LogIndex::ZERO
+        }
+    }
+
     /// Returns whether this leader has a check under way, or will write one without a further command.
     pub(super) fn is_busy(&self) -> bool {
         self.proposed.is_some() || self.has_plans || self.demand > Demand::Never
@@ -189,6 +204,7 @@ impl Checks {
         state: &mut State,
     ) -> Duration {
         self.has_plans = false;
+        self.has_questions = false;
         if !state.leads() {
             self.answers = SmallMap::default();
             self.tell_leader(state);
@@ -214,7 +230,8 @@ impl Checks {
         let unanswered = tally.unanswered();
         if due_at > state.now {
             self.has_plans = due_at != NEVER && !self.checked.check.is_accepting;
-            return due_at.min(self.ask(unanswered, state));
+            self.ask(unanswered, state);
+            return due_at;
         }
         next.asked =
             next.asked.map(|at| if at == NEXT { state.node.last().index.next() } else { at });
@@ -223,7 +240,8 @@ impl Checks {
             return NEVER;
         }
         self.retry_at = state.after(PAUSE_MIN);
-        self.retry_at.min(self.ask(unanswered, state))
+        self.ask(unanswered, state);
+        self.retry_at
     }
 
     fn tell_leader(&mut self, state: &mut State) {
@@ -248,15 +266,17 @@ impl Checks {
     }
 
     /// Asks these members again, because a message may be lost.
-    fn ask(&mut self, unanswered: Vec<NodeId>, state: &mut State) -> Duration {
-        if unanswered.is_empty() {
-            return NEVER;
-        }
-        if self.ask_at <= state.now {
+    fn ask(&mut self, unanswered: Vec<NodeId>, state: &mut State) {
+        self.has_questions = !unanswered.is_empty();
+        if self.has_questions && self.ask_at <= state.now {
             self.ask_at = state.after(CHECK_EACH);
             unanswered.into_iter().for_each(|id| state.send(id, PeerMessage::ChecksumQuestion));
         }
-        self.ask_at
+    }
+
+    /// A sleeping group does not wake up for this, because a member may stay outvoted for long.
+    pub(super) fn next_question_at(&self) -> Duration {
+        if self.has_questions { self.ask_at } else { NEVER }
     }
 
     /// Returns whether the demand has risen.

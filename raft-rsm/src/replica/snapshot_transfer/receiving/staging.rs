@@ -77,7 +77,7 @@ impl Staging {
             let mut image = Pipe { arriving, chunk: Bytes::new() }.take(image_bytes);
             let (header, sessions) = read_state(&mut image, self.own_version)?;
             let read = || versions::read_in(header.version, || self.restorer.read(&mut image));
-            let stored = header.provenance.shapes_unless(self.accepted);
+            let stored = header.provenance.types_unless(self.accepted);
             let replace = shape::while_reading(stored, GO_BACK, read)?;
             // So the thread ends before the transfer only after an error.
             io::copy(&mut image, &mut io::sink())?;
