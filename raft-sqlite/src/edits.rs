@@ -76,8 +76,8 @@ impl Script {
     /// `ran` has the known checksums of the script that has run.
     fn check(&self, version: u32, ran: &[u32]) -> Result<(), Edited> {
         let is_same = ran.iter().any(|it| self.own.contains(it) || self.earlier.contains(it));
-        let [_, edited] = self.own;
-        ran.last().filter(|_| !is_same).map_or(Ok(()), |&ran| Err(Edited { version, ran, edited }))
+        let error = |&ran| Err(Edited { version, ran, edited: self.own[1] });
+        ran.last().filter(|_| !is_same).map_or(Ok(()), error)
     }
 }
 
@@ -136,10 +136,8 @@ pub(crate) fn check_image<M: SqlMachine>(image: &mut dyn Read) -> io::Result<imp
         let mut scripts = scripts::<M>();
         for version in 1..=u32::from_le_bytes(read_array(image)?) {
             let ran = u32::from_le_bytes(read_array(image)?);
-            scripts
-                .next()
-                .map_or(Ok(()), |it| it.check(version, &[ran]))
-                .map_err(io::Error::other)?;
+            let checked = scripts.next().map_or(Ok(()), |it| it.check(version, &[ran]));
+            checked.map_err(io::Error::other)?;
         }
         format = read_array(image)?;
     }

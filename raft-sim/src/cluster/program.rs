@@ -65,9 +65,9 @@ impl<M: StateMachine> Program for Factory<M> {
     }
 
     fn command_digest(&self) -> fn(&[u8]) -> Digest {
-        |bytes| match postcard::from_bytes::<M::Command>(bytes) {
-            Ok(command) => Digest::of_value(&command),
-            Err(_) => Digest::of(bytes),
+        |it| {
+            postcard::from_bytes(it)
+                .map_or(Digest::of(it), |it| Digest::of_value::<M::Command>(&it))
         }
     }
 

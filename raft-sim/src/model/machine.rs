@@ -29,13 +29,8 @@ use crate::observed::Told;
 /// time.
 fn fixed_context<M: StateMachine>() -> Context {
     let version = M::version();
-    Context {
-        index: LogIndex(1),
-        term: Term(1),
-        time: Duration::ZERO,
-        version,
-        date: Some(UNIX_EPOCH),
-    }
+    let date = Some(UNIX_EPOCH);
+    Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO, version, date }
 }
 
 /// A command or a query, encoded with postcard as on the network.

@@ -316,9 +316,8 @@ impl Story {
         // Before the next comparison, a snapshot can replace the wrong state, or carry it to another node.
         let is_spared = || !guard.installation(id).lock().is_wrong || guard.has_spread();
         let lists = |at: &NodeId| cluster.status(*at).is_some_and(|it| it.outvoted == [id]);
-        let is_decided = || (is_spared() || members.iter().all(lists)).then_some(());
-        self.until(&format!("a status does not list only node {id} as outvoted"), is_decided)
-            .await?;
+        let problem = format!("a status does not list only node {id} as outvoted");
+        self.until(&problem, || (is_spared() || members.iter().all(lists)).then_some(())).await?;
         self.propose(Command::Plain).await;
         cluster.sleep(RECORDED_WITHIN).await;
         if is_spared() {

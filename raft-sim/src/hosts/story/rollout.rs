@@ -58,9 +58,8 @@ impl Story<'_> {
         world.restart(host, any_crash(random));
         // An outvoted replica that has stored its wrong state needs an empty disk.
         let keeps = || installation.lock().is_wrong && !is_replay;
-        world
-            .until(HEALS_WITHIN, || if keeps() { self.is_kept_out(host) } else { self.is_back() })
-            .await;
+        let is_settled = || if keeps() { self.is_kept_out(host) } else { self.is_back() };
+        world.until(HEALS_WITHIN, is_settled).await;
         if !keeps() {
             world.settle(&[EDITED], &[]).await;
             assert_eq!(client.group::<Edited>(EDITED).query_at(host, &()).await, Ok(false));

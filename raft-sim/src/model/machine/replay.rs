@@ -64,9 +64,8 @@ impl Open<'_> {
         matches!(&self.operation.input, Request::Command(own) if own == command)
     }
 
-    fn is_explained<M: StateMachine>(&self) -> bool {
-        let fits = |answer| self.operation.input.has_same_results::<M>(answer, self.output);
-        self.expected.as_ref().is_some_and(|(answer, _)| fits(answer))
+    fn has_output<M: StateMachine>(&self, output: &[u8]) -> bool {
+        self.operation.input.has_same_results::<M>(self.output, output)
     }
 }
 
@@ -91,11 +90,11 @@ impl<'h, M: StateMachine> Replay<'h, M> {
     }
 
     pub(super) fn run(&mut self, log: &[(u32, Told<Bytes>)]) -> Result<Verdict, Failure> {
-        for (version, entry) in log {
+        for (_, entry) in log {
             if let Some(verdict) = self.explain_until(entry.at)? {
                 return Ok(verdict);
             }
-            self.apply(*version, entry)?;
+            self.apply(entry)?;
             // Restore the copy from its own snapshot, as a restarting node does. This shows whether
             // the snapshot contains the whole state.
             self.copy = self.model.restored(&image(&mut self.copy)?)?;
@@ -124,7 +123,8 @@ impl<'h, M: StateMachine> Replay<'h, M> {
             }
         }
         let count = self.open.len();
-        self.open.retain(|open| !open.is_explained::<M>());
+        self.open
+            .retain(|open| open.expected.as_ref().is_none_or(|it| !open.has_output::<M>(&it.0)));
         self.explained += count - self.open.len();
         let misfit = self.open.iter().filter(|open| open.answered.time < until);
         if let Some(misfit) = misfit.min_by_key(|open| open.answered) {
@@ -133,20 +133,18 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         Ok(None)
     }
 
-    fn apply(&mut self, version: u32, entry: &Told<Bytes>) -> Result<(), Failure> {
+    fn apply(&mut self, entry: &Told<Bytes>) -> Result<(), Failure> {
         self.last = entry.context;
         advance(&mut self.copy, &mut self.version, &entry.context);
         let Some((command, _)) = &entry.command else { return Ok(()) };
         let decoded = postcard::from_bytes(command)?;
         let response = self.copy.apply(&entry.context, decoded);
-        let response = encode(&received_in(version, &response)?)?;
+        let response = encode(&received_in(self.version, &response)?)?;
         // If several clients have sent the same command, this entry explains the earliest answer.
         // Later entries can explain the other answers.
         let same = self.open.iter_mut().filter(|open| open.is_command(command));
         let mut same: Vec<&mut Open<'_>> = same.collect();
-        let fitting = same
-            .iter_mut()
-            .filter(|open| open.operation.input.has_same_results::<M>(open.output, &response));
+        let fitting = same.iter_mut().filter(|open| open.has_output::<M>(&response));
         if let Some(open) = fitting.min_by_key(|open| open.answered) {
             open.expected = Some((response, entry.context));
             self.applied.push(open.operation);

@@ -87,12 +87,9 @@ impl Guard {
         self.count("refused replays");
         let phase = self.lock().phase;
         let Conduct { is_changed, is_wrong, .. } = *self.installation(id).lock();
-        match phase {
-            Phase::Unchanged | Phase::Accepted => false,
-            Phase::Outvoted | Phase::Replay => is_changed || is_wrong,
-            // A wrong state that has spread may have become undisputed.
-            Phase::Unnoticed | Phase::Unfinished => is_changed || is_wrong || self.has_spread(),
-        }
+        // A wrong state that has spread may have become undisputed.
+        let may_differ = is_changed || is_wrong || self.has_spread();
+        may_differ && !matches!(phase, Phase::Unchanged | Phase::Accepted)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

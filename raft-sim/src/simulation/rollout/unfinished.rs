@@ -187,10 +187,8 @@ impl Story {
         let is_back = |status: Status| Some(status.applied) >= commit && is_unlisted(&status);
         let end = cluster.now() + REACTS_WITHIN;
         let has_wrong_state = || guard.has_spread() || guard.any_conduct(|it| it.is_wrong);
-        while let Some(id) = members.iter().find(|id| !cluster.status(**id).is_some_and(is_back)) {
-            if has_wrong_state() {
-                break;
-            }
+        let lags = |id: &&NodeId| !cluster.status(**id).is_some_and(is_back);
+        while let Some(id) = members.iter().find(lags).filter(|_| !has_wrong_state()) {
             if cluster.now() > end {
                 return Err(format!(
                     "with the previous program, node {id} lags or reports a change"
