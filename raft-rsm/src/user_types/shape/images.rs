@@ -8,11 +8,11 @@ use std::thread::LocalKey;
 
 use serde::{Deserialize, Serialize};
 
-use super::compare::{Changes, Subject, compare};
+use super::compare::{Subject, compare};
 use super::graph::Shape;
 use super::layout::{Form, Steps};
-use super::skipped;
 use super::trace::Traceable;
+use super::{Changes, skipped};
 use crate::versions;
 
 /// The shape of the state in an image, in a stored format.
