@@ -37,8 +37,11 @@ impl<T: Serialize> Compared for T {
 /// The `Serialize` implementation of the value has failed.
 #[cfg(feature = "testing")]
 pub fn canonical_bytes<T: Serialize>(value: &T) -> Result<Vec<u8>, crate::CodecError> {
-    let mut bytes = Vec::new();
-    canonical::append(value, &mut bytes).map(|_| bytes).map_err(crate::error::CodecError)
+    let write = |_| {
+        let mut bytes = Vec::new();
+        canonical::append(value, &mut bytes).map(|_| bytes)
+    };
+    crate::versions::write_in_lowest(write).0.map_err(crate::error::CodecError)
 }
 
 impl<T: Serialize> Encode for T {

@@ -65,10 +65,7 @@ impl<M: StateMachine> Program for Factory<M> {
     }
 
     fn command_digest(&self) -> fn(&[u8]) -> Digest {
-        |it| {
-            postcard::from_bytes(it)
-                .map_or(Digest::of(it), |it| Digest::of_value::<M::Command>(&it))
-        }
+        Digest::of_command::<M>
     }
 
     fn is_built_in(&self) -> bool {

@@ -21,6 +21,7 @@ use raft_rsm::{Context, StateMachine};
 
 use super::{Failure, MachineModel, Request, advance, encode, fixed_context, image};
 use crate::checkers::linearizability::{Reached, Verdict, Violation};
+use crate::event::Digest;
 use crate::history::{History, Instant, Operation};
 use crate::model::Model;
 use crate::observed::Told;
@@ -40,7 +41,7 @@ pub(super) struct Replay<'h, M: StateMachine> {
     open: Vec<Open<'h>>,
     /// The commands with an unknown outcome that clients have sent up to this point of the replay, and that
     /// have not appeared in the log yet.
-    unknown: BTreeMap<&'h Bytes, VecDeque<&'h Recorded>>,
+    unknown: BTreeMap<Option<Digest>, VecDeque<&'h Recorded>>,
     /// The clients' operations whose commands the copy has applied.
     applied: Vec<&'h Recorded>,
     /// The number of explained answers.
@@ -53,6 +54,7 @@ pub(super) struct Replay<'h, M: StateMachine> {
 /// An answered operation.
 struct Open<'h> {
     operation: &'h Recorded,
+    command: Option<Digest>,
     answered: Instant,
     output: &'h Bytes,
     /// The copy's latest answer to this request, and the last entry that it had applied then.
@@ -60,10 +62,6 @@ struct Open<'h> {
 }
 
 impl Open<'_> {
-    fn is_command(&self, command: &Bytes) -> bool {
-        matches!(&self.operation.input, Request::Command(own) if own == command)
-    }
-
     fn has_output<M: StateMachine>(&self, output: &[u8]) -> bool {
         self.operation.input.has_same_results::<M>(self.output, output)
     }
@@ -107,11 +105,10 @@ impl<'h, M: StateMachine> Replay<'h, M> {
     /// this method returns a violation if such an answer remains unexplained.
     fn explain_until(&mut self, until: Duration) -> Result<Option<Verdict>, Failure> {
         while let Some(operation) = self.calls.next_if(|next| next.called.time <= until) {
+            let command = self.model.command_digest(&operation.input);
             if let Some((answered, output)) = operation.answer() {
-                self.open.push(Open { operation, answered, output, expected: None });
-            } else if let (true, Request::Command(command)) =
-                (operation.is_unknown(), &operation.input)
-            {
+                self.open.push(Open { operation, command, answered, output, expected: None });
+            } else if operation.is_unknown() && command.is_some() {
                 self.unknown.entry(command).or_default().push_back(operation);
             }
         }
@@ -138,11 +135,12 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         advance(&mut self.copy, &mut self.version, &entry.context);
         let Some((command, _)) = &entry.command else { return Ok(()) };
         let decoded = postcard::from_bytes(command)?;
+        let command = Some(Digest::of_value(&decoded));
         let response = self.copy.apply(&entry.context, decoded);
         let response = encode(&received_in(self.version, &response)?)?;
         // If several clients have sent the same command, this entry explains the earliest answer.
         // Later entries can explain the other answers.
-        let same = self.open.iter_mut().filter(|open| open.is_command(command));
+        let same = self.open.iter_mut().filter(|open| open.command == command);
         let mut same: Vec<&mut Open<'_>> = same.collect();
         let fitting = same.iter_mut().filter(|open| open.has_output::<M>(&response));
         if let Some(open) = fitting.min_by_key(|open| open.answered) {
@@ -153,7 +151,7 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         for open in same {
             open.expected = Some((response.clone(), entry.context));
         }
-        match self.unknown.get_mut(command).and_then(VecDeque::pop_front) {
+        match self.unknown.get_mut(&command).and_then(VecDeque::pop_front) {
             Some(operation) => self.applied.push(operation),
             None => self.has_extra_commands = true,
         }

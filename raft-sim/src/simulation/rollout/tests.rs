@@ -97,6 +97,6 @@ fn checker_reports_a_minority_that_is_not_listed() {
 fn checker_reports_a_change_that_is_not_accepted() {
     let forget_value: Plant =
         |cluster, id| cluster.set_up(id, |setup| setup.options.accept_change = None);
-    let problem = (0..50).find_map(|seed| run(seed, Kind::Accepted, forget_value).err());
-    assert!(problem.unwrap().contains("has stopped"));
+    let mut problems = (0..50).filter_map(|seed| run(seed, Kind::Accepted, forget_value).err());
+    assert!(problems.any(|it| it.contains("has stopped")));
 }

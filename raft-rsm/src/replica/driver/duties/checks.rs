@@ -167,7 +167,10 @@ impl Checks {
 
     /// Returns whether this leader has a check under way, or will write one without a further command.
     pub(super) fn is_busy(&self) -> bool {
-        self.proposed.is_some() || self.has_plans || self.demand > Demand::Never
+        let Checked { check, own, .. } = &self.checked;
+        let is_hashing =
+            check.asked[Aspect::State] > LogIndex::ZERO && own[Aspect::State].is_none();
+        self.proposed.is_some() || self.has_plans || self.demand > Demand::Never || is_hashing
     }
 
     pub(super) fn publish(&self, status: &mut Status, state: &State) {

@@ -4,7 +4,6 @@ use raft_rsm::SnapshotView;
 use raft_rsm::raft_core::{LogIndex, Term};
 
 use super::*;
-use crate::event::Digest;
 use crate::history::Ended;
 
 /// Answers a command with its index, and a query with the log time in seconds.
