@@ -59,13 +59,7 @@ impl Table {
     }
 
     fn context(&self) -> Context {
-        Context {
-            index: LogIndex(self.index),
-            term: Term(1),
-            time: self.time,
-            version: Coordinator::version(),
-            date: None,
-        }
+        Context { index: LogIndex(self.index), term: Term(1), time: self.time }
     }
 
     pub(super) fn wait(&mut self, duration: Duration) {

@@ -12,15 +12,13 @@
 //! | `query.rs` | answers queries |
 //! | `stopwatch.rs` | times the calls of the machine |
 //! | `snapshot.rs` | takes and restores snapshots |
-//! | `checks.rs` | measures the results at each check, and judges them |
-//! | `replay.rs` | compares a replay with the baseline |
+//! | `replay.rs` | compares a replay with the first run |
 //! | `database.rs` | saves and commits the state of a machine that has a database |
 //! | `failure.rs` | records a failure of the database for the next start |
 //! | `install.rs` | replaces a database by the leader's snapshot, without a stored copy |
 //! | `try_restore.rs` | tries to restore a backup into a machine, without a node |
 
 mod apply;
-mod checks;
 mod database;
 mod failure;
 mod install;
@@ -38,8 +36,6 @@ use std::time::Duration;
 
 use raft_core::{Configuration, EntryId, LogIndex};
 
-use self::checks::Checks;
-pub(crate) use self::checks::{Checked, Hashed};
 pub(crate) use self::database::Opened;
 use self::database::{Commits, Read};
 pub(crate) use self::install::{Installed, Staged};
@@ -57,7 +53,7 @@ use crate::replica::metrics::Recorded;
 use crate::replica::sessions::Sessions;
 use crate::replica::tasks::Tasks;
 use crate::versions::Rules;
-use crate::{ClusterId, Context, Storage, versions};
+use crate::{ClusterId, Storage, versions};
 
 /// While the average time per item ([`Applier::pace`]) is below this value, the applier wakes the driver only
 /// once for a whole batch of answers.
@@ -92,7 +88,6 @@ pub(crate) struct Applier {
     has_new_time: bool,
     /// The checksum of all commands and responses of the machine up to `applied`.
     checksum: RunningChecksum,
-    checks: Checks,
     /// `None` if the node keeps no baseline.
     replay: Option<Box<Replay>>,
     sessions: Sessions,
@@ -123,8 +118,6 @@ pub(crate) struct Applier {
     stopwatch: Stopwatch,
     /// Whether the latest run has ended because of `until`.
     has_yielded: bool,
-    /// Whether this run may be in the driver's task.
-    may_be_inline: bool,
     /// The time at which the applier must yield, because it runs in the driver's task, or on a thread that it
     /// shares with other replicas. `None` if the applier may run until its queue is empty.
     until: Option<Duration>,
@@ -160,8 +153,7 @@ impl Applier {
             applied: EntryId::ZERO,
             time: Duration::ZERO,
             has_new_time: false,
-            checksum: RunningChecksum::new(divergence_check_entries > 0),
-            checks: Checks::default(),
+            checksum: RunningChecksum::new(divergence_check_entries),
             replay: None,
             sessions: Sessions::default(),
             configuration: Configuration::default(),
@@ -177,7 +169,6 @@ impl Applier {
             items: 0,
             stopwatch: Stopwatch::default(),
             has_yielded: false,
-            may_be_inline: false,
             until: None,
             response: Vec::new(),
             shared,
@@ -211,7 +202,6 @@ impl Applier {
         let queue = Arc::clone(&self.shared.queue);
         self.until = until;
         let has_yielded = mem::take(&mut self.has_yielded);
-        self.may_be_inline = until.is_some() && !has_yielded;
         self.start_stopwatch(has_yielded);
         loop {
             let count;
@@ -226,7 +216,7 @@ impl Applier {
             self.end_lap();
             let now = self.lap_began_at();
             self.pace = now.saturating_sub(began_at) / items;
-            if self.has_yielded || until.is_some_and(|until| now >= until) {
+            if until.is_some_and(|until| now >= until) {
                 self.has_yielded = true;
                 return Some(self);
             }
@@ -249,10 +239,6 @@ impl Applier {
                         self.shared.queue.put_back(rest);
                         break;
                     }
-                }
-                Work::Hashed(hashed) => self.take_hash(hashed),
-                Work::Query(query) if self.checks.is_outvoted => {
-                    self.answer(Answer::Outvoted(query.id));
                 }
                 Work::Query(ref query) if let Some(lookup) = query.value.get() => {
                     let output = lookup::output(self.look_up(lookup, query.form), query.form);
@@ -310,18 +296,6 @@ impl Applier {
             .unwrap_or_else(|panic| report_panic(&self.shared.queue, &place(), panic))
     }
 
-    /// Returns the context of the entry `id` at the present log time.
-    #[inline]
-    fn context(&self, id: EntryId) -> Context {
-        Context {
-            index: self.machine_index(id.index),
-            term: id.term,
-            time: self.time,
-            version: self.version.max(versions::FIRST),
-            date: self.rules.date_at(self.time),
-        }
-    }
-
     fn answer(&self, answer: Answer) {
         self.shared.queue.answer(answer, self.pace >= QUICK);
     }
@@ -344,7 +318,7 @@ impl Applier {
             version,
             library_version: self.rules.library,
             skipped,
-            last_command: self.checks.last_command,
+            checksum: self.checksum_for_baseline(),
             busy_micros: mem::take(&mut self.stopwatch.busy_micros),
         }
     }

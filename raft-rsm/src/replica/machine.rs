@@ -27,7 +27,7 @@ use crate::user_types::check::{Unfit, check};
 use crate::user_types::encode::{Compared, Encode};
 use crate::user_types::fingerprint::Fingerprints;
 use crate::user_types::shape::{CommandShapes, MachineShapes};
-use crate::versions::{self, FIRST, LIBRARY, LIBRARY_MIN, Rules};
+use crate::versions::{self, FIRST};
 use crate::{Admission, Authorization, Context, Principal, Restorer, SnapshotView, StateMachine};
 
 /// The names of the user's functions, for the error after a panic in one of them.
@@ -203,11 +203,10 @@ pub(crate) trait Machine: Any + Send {
 /// The [`crate::Reader`] of any machine. It answers like [`Machine::query_with_time`].
 pub(crate) type Reader = crate::Reader<Value, Option<Value>>;
 
-/// Takes only the migrations from `known`.
-fn program_of<M: StateMachine>(known: Program) -> Program {
+fn program_of<M: StateMachine>(migrations: Vec<u32>) -> Program {
     // The machine of a witness has no commands.
     let commands = (size_of::<M::Command>() > 0).then(|| MachineShapes::of::<M>().of_commands());
-    Program { service: M::service_name().map(str::to_owned), commands, ..known }
+    Program { service: M::service_name().map(str::to_owned), migrations, commands }
 }
 
 impl<M: StateMachine> Machine for M {
@@ -224,11 +223,8 @@ impl<M: StateMachine> Machine for M {
     }
 
     fn program(&mut self) -> Program {
-        let [migrations, latest_migrations] = [LIBRARY_MIN, LIBRARY].map(|library| {
-            let checksums = || self.database().map_or_default(|it| it.migration_checksums());
-            Rules { library, date_offset: 0 }.apply_to(checksums)
-        });
-        program_of::<M>(Program { migrations, latest_migrations, ..Program::default() })
+        let migrations = self.database().map_or_default(|it| it.migration_checksums());
+        program_of::<M>(migrations)
     }
 
     fn command_shapes(&self) -> CommandShapes {
@@ -423,7 +419,7 @@ pub(crate) trait Validator: Any + Send + Sync {
 
     fn shapes(&self) -> &MachineShapes;
 
-    fn program(&self, migrations: Program) -> Program;
+    fn program(&self, migrations: Vec<u32>) -> Program;
 
     /// Decodes and checks `command`, which is in the format of the state machine version `versions.body`.
     ///
@@ -521,7 +517,7 @@ impl<M: StateMachine> Validator for MachineValidator<M> {
         &self.shapes
     }
 
-    fn program(&self, migrations: Program) -> Program {
+    fn program(&self, migrations: Vec<u32>) -> Program {
         program_of::<M>(migrations)
     }
 

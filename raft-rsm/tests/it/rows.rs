@@ -20,13 +20,7 @@ use serde::{Deserialize, Serialize};
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 type Store = RowStore<Map>;
 
-const CONTEXT: Context = Context {
-    index: LogIndex(1),
-    term: Term(1),
-    time: Duration::ZERO,
-    version: u32::MAX,
-    date: None,
-};
+const CONTEXT: Context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
 const ALL: Query = Query::Range(Bound::Unbounded, Bound::Unbounded);
 
 static PAUSE: Barrier = Barrier::new(2);

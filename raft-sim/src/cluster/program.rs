@@ -13,7 +13,6 @@ use super::attempt::Attempt;
 use super::start::DATA;
 use super::{AnyClient, AnyCluster, Cluster, Ready};
 use crate::disk::Disk;
-use crate::event::Digest;
 use crate::model::machine::{AnyMachine, create};
 use crate::registers::Registers;
 use crate::workload::Factory;
@@ -28,9 +27,6 @@ pub(crate) trait Program: Send + Sync {
 
     /// Returns whether `bytes` can be decoded as a query.
     fn is_query(&self, bytes: &[u8]) -> bool;
-
-    /// Returns the function that gives a serialized command the digest of its value.
-    fn command_digest(&self) -> fn(&[u8]) -> Digest;
 
     /// Creates a state machine in its initial state, outside of any node.
     fn machine(&self) -> Box<dyn AnyMachine>;
@@ -62,10 +58,6 @@ pub(crate) trait Program: Send + Sync {
 impl<M: StateMachine> Program for Factory<M> {
     fn version(&self) -> u32 {
         M::version()
-    }
-
-    fn command_digest(&self) -> fn(&[u8]) -> Digest {
-        Digest::of_command::<M>
     }
 
     fn is_built_in(&self) -> bool {

@@ -150,12 +150,7 @@ mod tests {
     use crate::testing::status::new_status;
 
     fn program(name: &str) -> Program {
-        Program {
-            service: Some(name.to_owned()),
-            migrations: Vec::new(),
-            commands: None,
-            ..Program::default()
-        }
+        Program { service: Some(name.to_owned()), migrations: Vec::new(), commands: None }
     }
 
     fn newcomer() -> Newcomer {
