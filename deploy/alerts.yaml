@@ -105,13 +105,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Another node has other responses or another state than this one.
-          manual: docs/troubleshooting.md#a-node-stops-by-itself
+          manual: docs/troubleshooting.md#disks-and-replication
 
       - alert: RaftResponsesDiffer
         expr: raft_outvoted_members > 0 or raft_replay_differs == 1
         labels: {severity: critical}
         annotations:
-          summary: A node differs from the majority or from its first run. Halt any rollout, and start the previous program.
+          summary: A node's results differ from the recorded ones. Halt any rollout, and start the previous program.
           manual: docs/upgrade-checks.md
 
       - alert: RaftOverloaded
@@ -283,7 +283,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Some replicas wait, or have stopped, for example after a divergence.
+          summary: Some replicas wait, or have stopped, for example after a panic.
           manual: docs/operating-hosts.md#metrics
 
       - alert: RaftHostReplicaWarnings

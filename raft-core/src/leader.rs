@@ -271,6 +271,10 @@ impl Node {
         let Some(peer) = peer else { return };
         if received > last || round > current {
             self.counters.acknowledged_unsent += 1;
+            if round <= current {
+                // The peer may have committed entries that this log lacks. Only an append shows it that.
+                peer.heartbeat_answered(round, peer.matched, now);
+            }
             return;
         }
         peer.heard_at = now;

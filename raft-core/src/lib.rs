@@ -125,6 +125,7 @@
 //! | `Persisted` names no outstanding write, or `Fetched` an id that was never used | ignores the input | `malformed` |
 //! | `Applied` is beyond [`Node::handed_out`] | ignores the excess | `malformed` |
 //! | `Compacted` for an entry that the log must have | sends the peer a snapshot, or stops if it needs the entry itself | `malformed` |
+//! | an append contradicts a committed entry | stops, and gives [`Node::lost_by_leader`] | `conflicts_with_committed` |
 //! | fetched entries are missing, or contradict the log or [`Restored::configurations`] | stops, and gives a [`Node::stop_reason`] | `malformed` |
 //! | a snapshot that was taken has a wrong label, or is ahead of the applied or durable entries | does not compact its log | `snapshots_refused` |
 //! | a received or restored snapshot names other members than the log has at that entry | keeps the members of its log | `snapshots_refused` |

@@ -19,8 +19,9 @@ use self::pace::{Pace, ROUNDS_PER_TRIP};
 use crate::node::RoleState;
 use crate::progress::{Progress, RoundKind};
 use crate::random::Random;
+use crate::stop::Stop;
 use crate::{
-    Effects, Lease, LogIndex, Message, Node, NodeId, Read, ReadError, ReadId, ReadOutcome,
+    Effects, EntryId, Lease, LogIndex, Message, Node, NodeId, Read, ReadError, ReadId, ReadOutcome,
     ReadRefused, Term,
 };
 
@@ -316,6 +317,12 @@ impl Node {
         let asked = |read: &FollowerRead| (read.id, read.leader, read.term) == (id, from, term);
         if let Some(read) = pending.iter().position(asked).and_then(|at| pending.remove(at)) {
             let index = match outcome {
+                // The entry at a read index has the leader's term.
+                ReadOutcome::Confirmed(index)
+                    if self.contradicts_commit(EntryId { term, index }) =>
+                {
+                    return self.stop(Stop::Contradicted(index));
+                }
                 ReadOutcome::Confirmed(index) => Ok(index),
                 ReadOutcome::LostLeader => Err(ReadRefused::LostLeader),
                 ReadOutcome::Busy => Err(ReadRefused::Busy),

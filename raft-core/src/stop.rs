@@ -1,7 +1,9 @@
 //! A node stops if it cannot rely on its log. Another fetch would give the same answer, and a node that went
 //! on could apply wrong entries or count the wrong voters.
 
-use crate::Node;
+use core::ops::RangeInclusive;
+
+use crate::{LogIndex, Node};
 
 /// Why a node has stopped.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
@@ -10,10 +12,13 @@ pub(crate) enum Stop {
     MissingEntry,
     OtherEntries,
     OtherConfigurations,
+    /// The leader has another entry at this committed index.
+    Contradicted(LogIndex),
 }
 
 impl Node {
-    /// Returns whether the node has stopped, because a [`crate::Fetch`] has failed or got a wrong answer.
+    /// Returns whether the node has stopped, because a [`crate::Fetch`] has failed or got a wrong answer, or
+    /// because its leader [lacks committed entries](Node::lost_by_leader).
     /// A stopped node ignores all inputs and refuses all requests. Repair the cause, and restart the node.
     #[must_use]
     #[inline]
@@ -31,12 +36,28 @@ impl Node {
             Stop::OtherConfigurations => {
                 "the configurations in the log differ from those that were restored or written"
             }
+            Stop::Contradicted(_) => "the log of the leader contradicts a committed entry",
         })
+    }
+
+    /// Returns the committed entries that this node's leader has replaced, if that is why the node has stopped. Earlier
+    /// entries may be lost too. This happens only if a majority has lost data that it had acknowledged.
+    #[must_use]
+    #[inline]
+    pub fn lost_by_leader(&self) -> Option<RangeInclusive<LogIndex>> {
+        let Stop::Contradicted(first) = self.stopped? else { return None };
+        Some(first..=self.commit)
     }
 
     /// Stops the node. A stopped node reports no leader.
     pub(crate) fn stop(&mut self, reason: Stop) {
-        self.counters.malformed += u64::from(reason != Stop::Unreadable);
+        match reason {
+            Stop::Unreadable => {}
+            Stop::Contradicted(_) => self.counters.conflicts_with_committed += 1,
+            Stop::MissingEntry | Stop::OtherEntries | Stop::OtherConfigurations => {
+                self.counters.malformed += 1;
+            }
+        }
         self.stop_leading();
         self.leader = None;
         self.stopped = Some(reason);

@@ -123,7 +123,7 @@ kinds! {
     Removed = "removed", Warning;
     NotAdded = "not-added", Warning;
     Diverged = "diverged", Warning;
-    ReplayDiffers = "replay-differs", Warning;
+    NotCompared = "not-compared", Warning;
     Forgetful = "forgetful", Warning;
     MigrationFails = "migration-fails", Warning;
     TriesMigration = "tries-migration", Unsafe;

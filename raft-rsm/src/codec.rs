@@ -6,6 +6,7 @@
 //! | [`entry_codec`] | log entries, on disk and in packets |
 //! | [`configuration_codec`] | the members of a cluster |
 //! | [`payload`] | the payload of an entry: a command with its session or name, or an entry without a command |
+//! | [`check`] | the entries and checksums by which the replicas compare their results |
 //! | [`image`] | the header of a snapshot image |
 //! | [`packet`] | the packets that nodes send each other |
 //! | [`packet_codec`] | the bytes of these packets |
@@ -15,6 +16,7 @@
 //! | [`refusal`] | the error texts that affect behaviour, and the functions that classify them |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
+pub(crate) mod check;
 pub(crate) mod configuration_codec;
 pub(crate) mod entry_codec;
 pub(crate) mod host_message;

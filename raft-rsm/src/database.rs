@@ -175,7 +175,7 @@ pub trait Database<Query, Answer> {
         None
     }
 
-    /// Runs the migrations up to [`Context::version`] on the current state, and undoes them. `is_upgrade` is
+    /// Runs the migrations up to [`Context::version()`] on the current state, and undoes them. `is_upgrade` is
     /// `false` in a new cluster, which has no version in force yet.
     ///
     /// # Errors

@@ -408,6 +408,9 @@ pub enum SnapshotError {
          how `SelfDescribing` makes a state readable"
     )]
     Refused,
+    /// The node is [outvoted](crate::Status::outvoted), and a snapshot would make its wrong state permanent.
+    #[error("the node is outvoted, so it takes no snapshot; see docs/upgrade-checks.md")]
+    Outvoted,
 }
 
 /// A value cannot be serialized, or bytes cannot be read as a value of the wanted type.
@@ -464,26 +467,21 @@ pub enum StopReason {
         /// The error of the state machine.
         problem: String,
     },
-    /// The state of this replica differs from the state of the majority, although all replicas applied the
-    /// same commands. Either the state machine is not deterministic ([`crate::StateMachine`]), or this node
-    /// runs another program, or its memory or disk is damaged. The other replicas continue.
-    ///
-    /// During a rollout, start the previous program on each node that has the new one. This does not
-    /// help if a snapshot or a database already contains the wrong state. The node must then join again with an
-    /// empty disk. A restarted node stays out until its state agrees with that of the majority.
-    #[error("{}", diverged(*index, *agreed, *own, *majority))]
-    Diverged {
-        /// The index at which the checksums were compared. The cause of the difference is at or
-        /// before this index.
-        index: LogIndex,
-        /// The last index at which the state of this node was equal to that of the majority. `None`
-        /// if no comparison since the start of the node has found them equal.
-        agreed: Option<LogIndex>,
-        /// The running checksum of this node at `index`, over its commands and responses. It is 0 if the node
-        /// no longer knows it, and has learned of the divergence from another member.
-        own: u32,
-        /// The running checksum of the majority at `index`.
-        majority: u32,
+    /// The leader's log contradicts entries that this node knows as committed. So the cluster has lost them, for example
+    /// because a voter has started on an old copy of its disk. This node may have their only copy.
+    #[error(
+        "the cluster has lost the committed entries {first} to {last}, and perhaps earlier ones: node {leader} leads \
+         with other entries there, probably because a voter has started on an old copy of its data; keep this node's \
+         data, because it may have the only copy of these commands, and see \
+         docs/troubleshooting.md#a-node-contradicts-its-leader"
+    )]
+    Contradicted {
+        /// The leader with the other entries.
+        leader: NodeId,
+        /// The first entry that is known to be lost.
+        first: LogIndex,
+        /// The commit index of this node.
+        last: LogIndex,
     },
     /// The runtime dropped the node or one of its tasks. The runtime is shutting down or cannot
     /// start threads, or the code of the node panicked.
@@ -520,20 +518,4 @@ impl From<StorageError> for StopReason {
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let errors = std::iter::successors(Some(error), |error| (*error).source());
     escaped(&errors.map(ToString::to_string).collect::<Vec<_>>().join(": "))
-}
-
-fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) -> String {
-    let place = match agreed {
-        Some(agreed) => format!("between index {agreed} and {index}"),
-        None => format!("at or before index {index}"),
-    };
-    format!(
-        "this replica has diverged from the majority {place} (its checksum is {own:08x}, that of the majority is \
-         {majority:08x}), and stays out until its state agrees again; if a rollout is under way, start the previous \
-         program on each node that has the new one; if responses depend on a clock, \
-         start all nodes with `--divergence-check-entries 0` until you have corrected that; otherwise, or if that \
-         does not help, the node's stored state is wrong or its memory is damaged: move its data directory away and \
-         keep it, because it may have the only right state, and let the node join again with an empty disk; on a \
-         host, keep the directory, and `place` only this group elsewhere"
-    )
 }

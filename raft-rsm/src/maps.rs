@@ -61,10 +61,6 @@ impl<K, V> SmallMap<K, V> {
         self.0.iter().map(|(_, value)| value)
     }
 
-    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        self.0.iter_mut().map(|(_, value)| value)
-    }
-
     pub(crate) fn pop_last(&mut self) -> Option<(K, V)> {
         self.resize(Vec::pop)
     }

@@ -137,29 +137,25 @@ pub struct Options {
     /// these entries for lagging followers and for its state machine. Further reads wait.
     #[doc(alias = "concurrent log fetches")]
     pub reads_at_once_max: usize,
-    /// The interval, in entries, at which the replicas compare a running checksum of their commands
-    /// and responses. Default: 1024. A replica that differs from the majority stops: see
-    /// [`crate::StopReason::Diverged`].
+    /// The most entries between two *checks*, at which the replicas compare their responses and states. Default: 1024.
+    /// While commands arrive, a check also comes once a second. A replica that differs from the majority is
+    /// [outvoted](crate::Status::outvoted), and a program that changes recorded results is refused.
     ///
-    /// With 0, the node computes and compares no checksum, not even with an earlier run of its own. Choose 0 if a
-    /// response contains the node's own time. After the check is turned on again, a replica takes part from the next
-    /// log index that is a multiple of 65,536.
+    /// With 0, the node compares nothing, not even with an earlier run of its own. Choose 0 on all nodes if a response
+    /// or the state contains the node's own time.
     ///
-    /// The check stays on during an upgrade. Responses are compared as encoded in the version in force
+    /// The checks stay on during an upgrade. Values are compared as encoded in the version in force
     /// ([`crate::StateMachine::version`]), which is the same in old and new programs.
     pub divergence_check_entries: u64,
     /// Accepts one deliberate change of the program, such as a reworded error in a response. Default: `None`,
     /// which takes the value from the environment variable `RAFT_ACCEPT_CHANGE`, if that is set.
     ///
-    /// A node refuses a program that would misread the stored data, or that gives other responses when it applies
+    /// A node refuses a program that would misread the stored data, or that gives other results when it applies
     /// the log again. The refusal prints the value for this option, and that value serves all nodes. It works for one
-    /// start of each node, within a day, so a forgotten value does not accept the next change.
+    /// rollout, within a day, so a forgotten value does not accept the next change.
     ///
-    /// That start checks nothing, even if the node was outvoted. The node then compares no responses with other nodes
-    /// until the value has expired. Afterwards it cannot be outvoted until all voters have agreed once.
-    ///
-    /// A host compares only the types of its commands, and the option accepts nothing else there. Storages without a
-    /// data directory have no such checks, and refuse this option.
+    /// A start with a new value checks nothing, even if the node was outvoted. The cluster then compares nothing until
+    /// all voters run with the value, or until the value has expired.
     pub accept_change: Option<u64>,
     /// The greatest version of the state machine that this node offers to the cluster
     /// ([`crate::StateMachine::version`]). Default: `u32::MAX`, which means the version of the

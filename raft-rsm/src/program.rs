@@ -6,6 +6,8 @@
 use raft_core::LogIndex;
 use serde::{Deserialize, Serialize};
 
+use crate::versions::LIBRARY_WITH_CHECKS;
+
 /// Begins the reason for which a node waits while a peer has another program.
 pub(crate) const RIGHT_PROGRAM: &str = "the right program on each node: ";
 
@@ -14,8 +16,12 @@ pub(crate) const RIGHT_PROGRAM: &str = "the right program on each node: ";
 pub(crate) struct Program {
     /// See [`crate::StateMachine::service_name`].
     pub(crate) service: Option<String>,
-    /// See [`crate::Database::migration_checksums`].
+    /// The result of [`crate::Database::migration_checksums`] before version 5 of the library. A report has that of the
+    /// version in force.
     pub(crate) migrations: Vec<u32>,
+    /// The same from version 5 on.
+    #[serde(skip)]
+    pub(crate) latest_migrations: Vec<u32>,
     /// The serialized shapes of the commands.
     pub(crate) commands: Option<Vec<u8>>,
 }
@@ -32,13 +38,17 @@ impl Program {
     }
 
     pub(crate) fn only_migrations(&self) -> Program {
-        Program { migrations: self.migrations.clone(), ..Program::default() }
+        Program { service: None, commands: None, ..self.clone() }
     }
 
-    /// Returns what a node reports while `version` is in force there. A later migration may still be corrected,
+    /// Returns what a node reports while `version` and `library` are in force there. A later migration may still be corrected,
     /// but the first one runs when the database is created.
-    pub(crate) fn reported_at(&self, version: u32) -> Option<Box<Program>> {
-        let migrations = self.migrations.iter().copied().take(version.max(1) as usize).collect();
-        (*self != Program::default()).then(|| Box::new(Program { migrations, ..self.clone() }))
+    pub(crate) fn reported_at(&self, version: u32, library: u32) -> Option<Box<Program>> {
+        let is_latest = library >= LIBRARY_WITH_CHECKS;
+        let migrations = if is_latest { &self.latest_migrations } else { &self.migrations };
+        let migrations = migrations.iter().copied().take(version.max(1) as usize).collect();
+        (*self != Program::default()).then(|| {
+            Box::new(Program { migrations, latest_migrations: Vec::new(), ..self.clone() })
+        })
     }
 }

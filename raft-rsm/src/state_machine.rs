@@ -1,14 +1,14 @@
 //! The trait that a replicated service implements.
 
+use std::any::Any;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use raft_core::{LogIndex, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::deduplication::nanos;
 use crate::{Database, Principal, versions};
 
 /// A deterministic state machine that is replicated.
@@ -97,7 +97,7 @@ pub trait StateMachine: Send + 'static {
     /// [persistent collections](crate::guide::state_machine#large-states), such as `imbl::OrdMap`.
     /// The node writes the view to disk while it applies further commands. [`crate::checked_snapshot_of`] and
     /// [`crate::restore_into`] do the work of this method and of [`StateMachine::restore`], if the state
-    /// implements the `serde` traits.
+    /// implements the `serde` traits. The node also calls this method between snapshots, to compare the states.
     fn snapshot(&self) -> Box<dyn SnapshotView>;
 
     /// Replaces the whole state with the state in the image of a snapshot. Nothing of the previous
@@ -256,7 +256,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// Every node calls this method at the entry that puts the version in force, before
     /// [`StateMachine::advance`]. There is one call for each version from 2 on, in ascending order. During a
-    /// call, [`Context::version`] returns the version to migrate to. A new cluster begins with version 1 too,
+    /// call, [`Context::version()`] returns the version to migrate to. A new cluster begins with version 1 too,
     /// so it runs all migrations. The method must be as deterministic as [`StateMachine::apply`], and
     /// commands wait until it returns.
     fn migrate(&mut self, context: &Context) {
@@ -344,14 +344,13 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Returns a digest of the state or of a part of it. The nodes compare their digests in addition to their
-    /// responses ([`crate::Options::divergence_check_entries`]). This lets them detect a divergence that does
-    /// not show in any response. Default: `None`.
+    /// Returns a digest of the state or of a part of it, which the nodes compare
+    /// ([`crate::Options::divergence_check_entries`]). With the default `None`, they compare a hash of the state if
+    /// [`StateMachine::snapshot`] calls [`crate::checked_snapshot_of`], and otherwise only the responses.
     ///
     /// Commands wait until this method returns. So keep a running checksum, or digest only a part of the
     /// state, selected by [`Context::index`]. If you add or change a digest, use the new one only once a new
-    /// [version](Context::version) is in force. Otherwise the nodes differ during the upgrade, and one of
-    /// them stops.
+    /// [version](Context::version()) is in force. Otherwise a node refuses the new program.
     fn digest(&self, context: &Context) -> Option<u64> {
         let _ = context;
         None
@@ -462,7 +461,7 @@ impl<M: ?Sized> fmt::Debug for Restorer<M> {
 }
 
 /// A frozen view of the state, from which the node writes a snapshot.
-pub trait SnapshotView: Send + 'static {
+pub trait SnapshotView: Any + Send {
     /// Writes the image (the snapshot data). The image should not be much larger than the state, and
     /// the method should need little memory.
     ///
@@ -490,7 +489,8 @@ where
     }
 }
 
-/// The position and time of a command in the log. Each value is the same on every node.
+/// The position, time and version of a command in the log. Each value is the same on every node. A test that calls a
+/// state machine without a node sets the fields itself.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Context {
     /// The index of the command's entry. It increases with each entry, so it can serve as a
@@ -503,9 +503,13 @@ pub struct Context {
     /// The term of the entry.
     pub term: Term,
     /// The log time: how long the cluster has had a leader so far, measured by the clocks of the
-    /// nodes. It never goes back. It does not depend on wall clocks: for dates, see [`Context::date`].
+    /// nodes. It never goes back. It does not depend on wall clocks: for dates, see [`Context::date()`].
     /// After a leader has failed, it runs on for at most one heartbeat interval.
     pub time: Duration,
+    /// See [`Context::version()`].
+    pub version: u32,
+    /// See [`Context::date()`].
+    pub date: Option<SystemTime>,
 }
 
 impl Context {
@@ -513,14 +517,11 @@ impl Context {
     /// ([`StateMachine::version`]). It is the same on every node.
     ///
     /// A machine that applies an existing command in a new way must do so only from the new version
-    /// on. Otherwise old and new nodes diverge during an upgrade. Outside of a node, for example in
-    /// a test that creates a `Context`, the result is `u32::MAX`. It is also `u32::MAX` on any thread except
-    /// the one on which the node calls the machine. So if a thread of your own needs the version, read the
-    /// version first and pass it to that thread.
+    /// on. Otherwise old and new nodes diverge during an upgrade.
     #[must_use]
     #[doc(alias = "active version")]
     pub fn version(&self) -> u32 {
-        versions::active()
+        self.version
     }
 
     /// Returns the date of this entry, by the wall clock of the leader. It is the same on every node.
@@ -531,13 +532,10 @@ impl Context {
     /// may give a command the date of an earlier entry.
     ///
     /// The result is `None` only for an entry of an old log, from before version 2 of the library
-    /// ([`crate::Status::library_version`]). Outside of a node, the result is the beginning of 2025 plus
-    /// [`Context::time`]. The same holds on any thread except the one on which the node calls the machine.
+    /// ([`crate::Status::library_version`]).
     #[must_use]
     #[doc(alias = "wall clock", alias = "now")]
     pub fn date(&self) -> Option<SystemTime> {
-        let rules = versions::Rules::current();
-        let date = Duration::from_nanos(nanos(self.time).wrapping_add(rules.date_offset));
-        UNIX_EPOCH.checked_add(date).filter(|_| rules.have_dates())
+        self.date
     }
 }

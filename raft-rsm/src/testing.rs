@@ -2,7 +2,7 @@
 //!
 //! The modules are conformance suites for [`Storage`](crate::Storage),
 //! [`Streams`](crate::transport::Streams), [`Transport`](crate::transport::Transport) and
-//! [`Runtime`](crate::Runtime). Run them on your own implementations. [`while_in_force`], [`to_bytes_in`] and
+//! [`Runtime`](crate::Runtime). Run them on your own implementations. [`to_bytes_in`] and
 //! [`from_bytes_in`] help to test a state machine that has several versions. [`check_engine`] tests a key/value
 //! engine, and [`check_database`] a state machine that has its own database. [`shape_of`] lets a test notice each edit
 //! of a stored type.
@@ -36,5 +36,6 @@ pub use crate::codec::host_message::HostMessage;
 pub use crate::codec::peer_message::PeerMessage;
 pub use crate::deduplication::SessionRequest;
 pub use crate::replica::raft::numbered::NumberedCommands;
+pub use crate::user_types::encode::canonical_bytes;
 pub use crate::user_types::shape::text::shape_of;
-pub use crate::versions::{from_bytes_in, to_bytes_in, while_in_force};
+pub use crate::versions::{from_bytes_in, to_bytes_in};

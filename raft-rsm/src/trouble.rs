@@ -35,8 +35,6 @@ pub enum Trouble {
     MigrationFails,
     /// The replica lists itself in [`Status::outvoted`].
     Outvoted,
-    /// See [`Status::replay_differs_at`].
-    ReplayDiffers,
     /// See [`Impairment::Restoring`].
     Restoring,
     /// See [`Impairment::RefusesClients`].
@@ -76,7 +74,6 @@ impl Status {
                 .as_ref()
                 .and_then(|it| it.failure.as_ref())
                 .map(|_| Trouble::MigrationFails),
-            self.replay_differs_at.map(|_| Trouble::ReplayDiffers),
             is_impaired(Impairment::Restoring).then_some(Trouble::Restoring),
             is_impaired(Impairment::RefusesClients).then_some(Trouble::RefusesClients),
             is_impaired(Impairment::Lagging).then_some(Trouble::Lagging),
@@ -115,7 +112,6 @@ impl Trouble {
             | Trouble::DiskFull
             | Trouble::RefusesSnapshots
             | Trouble::MigrationFails
-            | Trouble::ReplayDiffers
             | Trouble::Restoring
             | Trouble::RefusesClients
             | Trouble::Lagging
@@ -131,7 +127,7 @@ impl fmt::Display for Trouble {
             Trouble::Stopped => "is stopping",
             Trouble::Removed => "was removed from the members",
             Trouble::Outvoted => {
-                "was outvoted, and stays out until its state agrees with that of the majority"
+                "is outvoted, and answers nothing until its results agree with those of the majority"
             }
             Trouble::Waits => "waits before it takes part",
             Trouble::Repairing => "has lost entries, and waits for a leader to replace them",
@@ -149,7 +145,6 @@ impl fmt::Display for Trouble {
             Trouble::DiskFull => "has a full disk; free some space",
             Trouble::RefusesSnapshots => "refuses its snapshots, so its log keeps growing",
             Trouble::MigrationFails => "holds a new version back, because its trial has failed",
-            Trouble::ReplayDiffers => "has given other responses in its replay than in their first run",
             Trouble::Restoring => return Impairment::Restoring.fmt(f),
             Trouble::RefusesClients => return Impairment::RefusesClients.fmt(f),
             Trouble::Lagging => return Impairment::Lagging.fmt(f),

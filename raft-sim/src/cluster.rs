@@ -239,6 +239,7 @@ impl AnyCluster {
             (id, node)
         });
         let nodes = Mutex::new(nodes.collect());
+        network.identify_commands(program.command_digest());
         let ledger = Arc::default();
         let in_force = AtomicU32::new(0);
         let bits_rot = AtomicBool::new(false);

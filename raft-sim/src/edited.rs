@@ -14,7 +14,7 @@ use crate::hash_table::HashTables;
 #[derive(Copy, Clone, Serialize, Deserialize)]
 pub(crate) enum Command {
     Plain,
-    /// The changed program gives another response to this command.
+    /// The changed program applies this command otherwise.
     Affected,
     /// Has the same effect as `Plain`.
     Unordered(HashTables),
@@ -57,9 +57,23 @@ impl StateMachine for Swapped {
     }
 }
 
+/// Where the change shows.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Effect {
+    #[default]
+    ResponseAndState,
+    /// No state is ever wrong.
+    Response,
+    /// Only the hash of the snapshot shows it.
+    State,
+    /// The state differs, and the machine has a digest of it.
+    Digest,
+}
+
 /// The program of one node, and what its machines have done. It outlasts the node's processes.
 #[derive(Default)]
 pub(crate) struct Conduct {
+    pub(crate) effect: Effect,
     /// Whether the node's next start runs the changed program.
     pub(crate) is_changed: bool,
     /// Whether the node's latest state is wrong.
@@ -76,8 +90,14 @@ pub(crate) struct Conduct {
     order: u64,
     /// The number of queries that a wrong state has answered.
     pub(crate) wrong_answers: u64,
-    /// The number of images of a wrong state, for snapshots and for databases.
-    pub(crate) wrong_images: u64,
+}
+
+impl Conduct {
+    /// Installs the previous program for the next start, whose state is wrong only if it restores a wrong one.
+    pub(crate) fn go_back(&mut self) {
+        self.is_changed = false;
+        self.is_wrong = false;
+    }
 }
 
 #[derive(Clone, Default)]
@@ -96,9 +116,10 @@ impl Installation {
         let mut conduct = self.lock();
         conduct.has_run_changed |= conduct.is_changed;
         conduct.order += 1;
-        let Conduct { is_changed, order, .. } = *conduct;
+        let Conduct { effect, is_changed, order, .. } = *conduct;
         let tables = HashTables::in_order(order);
         Edited {
+            effect,
             is_changed,
             tables,
             is_wrong: false,
@@ -109,6 +130,7 @@ impl Installation {
 }
 
 pub(crate) struct Edited {
+    effect: Effect,
     is_changed: bool,
     tables: HashTables,
     is_wrong: bool,
@@ -136,12 +158,18 @@ impl StateMachine for Edited {
     fn apply(&mut self, _: &Context, command: Command) -> (bool, HashTables) {
         let is_affected = matches!(command, Command::Affected);
         let differs = self.is_changed && is_affected;
-        self.is_wrong |= differs;
-        self.has_old_response |= !self.is_changed && is_affected;
+        if self.effect != Effect::Response {
+            self.is_wrong |= differs;
+            self.has_old_response |= !self.is_changed && is_affected;
+        }
         let mut conduct = self.installation.lock();
         conduct.is_wrong = self.is_wrong;
         conduct.has_applied_affected |= is_affected;
-        (differs, self.tables)
+        (differs && matches!(self.effect, Effect::Response | Effect::ResponseAndState), self.tables)
+    }
+
+    fn digest(&self, _: &Context) -> Option<u64> {
+        (self.effect == Effect::Digest).then_some(self.is_wrong.into())
     }
 
     fn query(&self, (): ()) -> bool {
@@ -150,7 +178,6 @@ impl StateMachine for Edited {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        self.installation.lock().wrong_images += u64::from(self.is_wrong);
         raft_rsm::checked_snapshot_of(&(self.is_wrong, self.has_old_response))
     }
 

@@ -24,11 +24,6 @@ impl HashTables {
     }
 }
 
-/// Calls `serialize`, during which all tables have the same order.
-pub(crate) fn in_fixed_order<T>(serialize: impl FnOnce() -> T) -> T {
-    Rules { library: IGNORED_SINCE - 1, ..Rules::current() }.apply_to(serialize)
-}
-
 fn has_fixed_order() -> bool {
     Rules::current().library < IGNORED_SINCE
 }

@@ -18,7 +18,7 @@
 //! | `story/starts.rs` | checks the first stale read of a restarted replica |
 //! | `story/operations.rs`, `story/space.rs` | check that the procedures of the manual do what they promise |
 //! | `story/mishaps.rs` | the same with second operators, used ids, returning machines and hidden damage |
-//! | `story/rollout.rs` | checks that a replica with a changed machine stays out |
+//! | `story/rollout.rs` | checks that a replica with a changed machine answers nothing |
 //! | `story/overload.rs` | checks that an overloaded group makes progress, and recovers |
 //! | `ballast.rs` | the machine of the many further groups |
 //! | `shrink.rs` | looks for a smaller run that fails in the same way |

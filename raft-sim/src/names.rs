@@ -56,10 +56,9 @@ impl WorkKind {
         match name {
             "apply" => WorkKind::Apply,
             "query" => WorkKind::Query,
-            "baseline" | "load" | "open snapshot" | "open storage" | "read" | "remove segments"
-            | "read snapshot" | "receive snapshot" | "snapshot" | "spare segment" | "write" => {
-                WorkKind::Disk
-            }
+            "baseline" | "hash state" | "load" | "open snapshot" | "open storage" | "read"
+            | "remove segments" | "read snapshot" | "receive snapshot" | "snapshot"
+            | "spare segment" | "write" => WorkKind::Disk,
             "pack segments" => WorkKind::Packing,
             _ => WorkKind::Other,
         }

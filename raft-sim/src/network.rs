@@ -43,7 +43,7 @@ use self::links::{Cause, Link};
 use self::packets::NodeTransport;
 pub(crate) use self::slow_links::SlowLink;
 use self::topology::Topology;
-use crate::event::{CallId, Crash, Event, Listener, Site};
+use crate::event::{CallId, Crash, Digest, Event, Listener, Site};
 use crate::executor::{Executor, ProcessId};
 use crate::names::DELIVERY_TASK;
 use crate::random::Random;
@@ -76,6 +76,7 @@ struct State {
     lie: Option<Lie>,
     /// Whether the transports call [`Inbox::disconnected`].
     reports_disconnections: bool,
+    command_digest: fn(&[u8]) -> Digest,
     /// The latest answer to a command and the latest answer to a query, among all clients. With
     /// [`Lie::AnswersOfAnotherCall`], the network also delivers them to other calls.
     last_answers: [Option<Bytes>; 2],
@@ -153,6 +154,7 @@ impl Network {
             random,
             lie: None,
             reports_disconnections: true,
+            command_digest: Digest::of,
             last_answers: [None, None],
             in_flight: 0,
             last_id: 0,

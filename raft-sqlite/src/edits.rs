@@ -4,6 +4,9 @@
 //! The file `migrations` and each image have the checksums of the scripts that built the database. `raft-rsm`
 //! compares those of a new node with its peers'.
 //!
+//! Comments and white space are no edit, so a checksum covers only the tokens of a script. Before version 5 of the
+//! library, nodes compare a checksum of the whole text. Either one identifies a script.
+//!
 //! The remedy for a harmless edit is a line in the script, so it holds for every node, group and backup at once:
 //!
 //! ```text
@@ -17,12 +20,17 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
+use raft_rsm::Rules;
+
 use crate::image::read_array;
-use crate::migrations::checksum;
+use crate::migrations::{checksum, checksum_of_tokens};
 use crate::{SqlMachine, private_file};
 
-/// This file has one line for each migration: its checksum at the time when it ran on this node.
+/// This file has one line for each migration: its two checksums at the time when it ran on this node. Release 0.2.0
+/// has written only the first one.
 const RECORD: &str = "migrations";
+
+const LIBRARY_WITH_TOKENS: u32 = 5;
 
 const HARMLESS: &str = "-- harmless edit:";
 
@@ -42,29 +50,34 @@ pub(crate) struct Edited {
 
 /// The checksums of one migration of this program.
 struct Script {
-    /// The checksum under which the script counts.
-    declared: u32,
-    /// The checksum of its lines, without those that declare a harmless edit.
-    own: u32,
+    /// The checksums of its text and of its tokens, without the lines that declare a harmless edit.
+    own: [u32; 2],
+    /// The checksums of the earlier scripts that these lines name.
+    earlier: Vec<u32>,
 }
 
 impl Script {
     fn of(sql: &str) -> Script {
         let (notes, lines): (Vec<_>, Vec<_>) =
             sql.split_inclusive('\n').partition(|line| line.trim_start().starts_with(HARMLESS));
-        let own = checksum(&lines.concat());
-        let earlier = |note: &&str| {
+        let own = [checksum, checksum_of_tokens].map(|checksum| checksum(&lines.concat()));
+        let earlier = |note: &str| {
             let (ran, edited) = note.trim().strip_prefix(HARMLESS)?.split_once("->")?;
-            parse(ran).filter(|_| parse(edited) == Some(own))
+            parse(ran).filter(|_| parse(edited).is_some_and(|edited| own.contains(&edited)))
         };
-        Script { declared: notes.iter().find_map(earlier).unwrap_or(own), own }
+        Script { own, earlier: notes.into_iter().filter_map(earlier).collect() }
     }
 
-    fn check(&self, version: u32, ran: u32) -> Result<(), Edited> {
-        match ran == self.declared || ran == self.own {
-            true => Ok(()),
-            false => Err(Edited { version, ran, edited: self.own }),
-        }
+    /// Returns the checksums under which the script counts.
+    fn declared(&self) -> [u32; 2] {
+        self.earlier.first().map_or(self.own, |earlier| [*earlier; 2])
+    }
+
+    /// `ran` has the known checksums of the script that has run.
+    fn check(&self, version: u32, ran: &[u32]) -> Result<(), Edited> {
+        let is_same = ran.iter().any(|it| self.own.contains(it) || self.earlier.contains(it));
+        let error = |&ran| Err(Edited { version, ran, edited: self.own[1] });
+        ran.last().filter(|_| !is_same).map_or(Ok(()), error)
     }
 }
 
@@ -77,8 +90,10 @@ fn scripts<M: SqlMachine>() -> impl Iterator<Item = Script> {
     M::MIGRATIONS.iter().map(|sql| Script::of(sql))
 }
 
+/// Returns the checksums that the nodes compare under the version of the library in force.
 pub(crate) fn checksums<M: SqlMachine>() -> Vec<u32> {
-    scripts::<M>().map(|it| it.declared).collect()
+    let form = usize::from(Rules::current().library >= LIBRARY_WITH_TOKENS);
+    scripts::<M>().map(|it| it.declared()[form]).collect()
 }
 
 /// Fails if a migration up to `version` has changed since it ran in `folder`. Otherwise records the checksums of
@@ -89,10 +104,10 @@ pub(crate) fn check_folder<M: SqlMachine>(folder: &Path, version: u32) -> Result
     let mut lines = before.lines();
     let mut record = String::new();
     for (to, script) in (1..).zip(scripts::<M>()) {
-        if let Some(ran) = lines.next().and_then(parse).filter(|_| to <= version) {
-            script.check(to, ran)?;
-        }
-        record += &format!("{:08x}\n", script.declared);
+        let line = lines.next().filter(|_| to <= version).unwrap_or_default();
+        script.check(to, &Vec::from_iter(line.split(' ').filter_map(parse)))?;
+        let [of_text, of_tokens] = script.declared();
+        record += &format!("{of_text:08x} {of_tokens:08x}\n");
     }
     // A program with fewer migrations keeps the later lines.
     lines.for_each(|line| record.extend([line, "\n"]));
@@ -121,7 +136,8 @@ pub(crate) fn check_image<M: SqlMachine>(image: &mut dyn Read) -> io::Result<imp
         let mut scripts = scripts::<M>();
         for version in 1..=u32::from_le_bytes(read_array(image)?) {
             let ran = u32::from_le_bytes(read_array(image)?);
-            scripts.next().map_or(Ok(()), |it| it.check(version, ran)).map_err(io::Error::other)?;
+            let checked = scripts.next().map_or(Ok(()), |it| it.check(version, &[ran]));
+            checked.map_err(io::Error::other)?;
         }
         format = read_array(image)?;
     }
@@ -130,11 +146,23 @@ pub(crate) fn check_image<M: SqlMachine>(image: &mut dyn Read) -> io::Result<imp
 
 #[test]
 fn note_excuses_only_the_edit_that_it_names() {
-    let (ran, edited) = ("CREATE TABLE t (a)\n", "CREATE TABLE t ( a )\n");
-    let refusal = Script::of(edited).check(1, checksum(ran)).unwrap_err().to_string();
+    let ran = Script::of("CREATE TABLE t (a)\n").own;
+    let edited = "CREATE TABLE t (a ANY)\n";
+    let refusal = Script::of(edited).check(1, &ran).unwrap_err().to_string();
     let note = refusal.split('`').nth(1).unwrap();
     let noted = format!("  {note}\r\n{edited}");
-    assert_eq!(Script::of(&noted).declared, checksum(ran));
-    assert!(Script::of(&noted).check(1, checksum(edited)).is_ok());
-    assert!(Script::of(&noted.replace(" a ", "b")).check(1, checksum(ran)).is_err());
+    assert!(Script::of(&noted).check(1, &ran).is_ok());
+    assert!(Script::of(&noted).check(1, &Script::of(edited).own).is_ok());
+    assert!(Script::of(&noted.replace("(a ", "(b ")).check(1, &ran).is_err());
+}
+
+#[test]
+fn comments_and_white_space_are_no_edit_outside_of_quotes() {
+    let ran = Script::of("CREATE TABLE t (a DEFAULT 'x -- y', b);").own;
+    let passes = |sql| Script::of(sql).check(1, &ran).is_ok();
+    assert!(passes(
+        "\u{feff}-- Why.\r\n  CREATE TABLE t(\n\ta DEFAULT 'x -- y', /* it's b */ b\n)"
+    ));
+    assert!(!passes("CREATE TABLE t (a DEFAULT 'x  -- y', b);"));
+    assert!(!passes("CREATE TABLE t (a DEFAULT \"x -- y\", b);"));
 }

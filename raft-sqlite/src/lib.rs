@@ -144,7 +144,7 @@ pub trait SqlMachine: 'static {
     /// item creates the schema. Append an item for each new version. A node refuses a change of an item that has run.
     ///
     /// All nodes run an item at the entry that puts its version in force. Until then, a new program works on
-    /// the old schema: see [`Context::version`], and `PRAGMA user_version` in queries. Even a new cluster
+    /// the old schema: see [`Context::version()`], and `PRAGMA user_version` in queries. Even a new cluster
     /// stays at version 1 until all its members have started.
     ///
     /// A node does not start if a migration fails on an empty database, or calls a function that differs
@@ -164,7 +164,7 @@ pub trait SqlMachine: 'static {
 
     /// Applies a command in its own (nested) transaction. Every node must make the same changes.
     ///
-    /// `CURRENT_TIMESTAMP` and `'now'` give [`Context::date`], and the SQL function `log_time()` returns
+    /// `CURRENT_TIMESTAMP` and `'now'` give [`Context::date()`], and the SQL function `log_time()` returns
     /// [`Context::time`] in milliseconds. Functions whose results differ between nodes, such as `random()`, fail.
     ///
     /// A node may call this function several times for one command, and keeps only one of the results.

@@ -56,6 +56,17 @@ pub(crate) fn checksum(sql: &str) -> u32 {
     crc32fast::hash(sql.replace("\r\n", "\n").as_bytes())
 }
 
+/// Like [`checksum`], but comments and white space do not count.
+pub(crate) fn checksum_of_tokens(sql: &str) -> u32 {
+    let spelled = |token| match token {
+        Token::Word(word) => word.to_owned(),
+        Token::Quoted(name) => format!("\"{name}\""),
+        Token::Text(text) => format!("'{text}'"),
+        Token::Mark(mark) => mark.to_string(),
+    };
+    checksum(&Vec::from_iter(tokens(sql).map(spelled)).join(" "))
+}
+
 /// Returns an empty in-memory database without a schema.
 pub(crate) fn in_memory<M: SqlMachine>() -> Result<Writer, SqlError> {
     let writer = Writer::new(Connection::open_in_memory()?, M::add_functions)?;

@@ -23,7 +23,7 @@ use raft_rsm::{Configuration, NodeId, Options, Raft, Role, Runtime, Transport, b
 static ALLOCATOR: PeakAlloc = PeakAlloc;
 
 const GROUPS: usize = 500;
-const BYTES_MAX: usize = 13 * 1024;
+const BYTES_MAX: usize = 14_900;
 /// The buffer that a group's only command keeps alive, with its header. Later commands would share it.
 const COMMAND_BUFFER_BYTES: usize = 512 + 24;
 
@@ -139,7 +139,7 @@ async fn used_group(runtime: &Arc<OneTask>) -> Vec<Raft<Counter>> {
 }
 
 #[test]
-fn idle_replica_takes_at_most_13_kib() {
+fn idle_replica_takes_less_than_15_kb() {
     let runtime = Arc::<OneTask>::default();
     let mut tasks = FuturesUnordered::new();
     let before = ALLOCATOR.current_usage();

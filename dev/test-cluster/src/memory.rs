@@ -102,6 +102,8 @@ impl MemoryCluster {
         let mut options = Options::new(id);
         options.core.election_timeout = ELECTION_TIMEOUT;
         options.core.heartbeat_interval = HEARTBEAT_INTERVAL;
+        // Many tests wait for the next entry, and must not take a check for it.
+        options.divergence_check_entries = 0;
         (self.change)(&mut options);
         self.election_timeout = options.core.election_timeout;
         let fails = AtomicBool::new(false);

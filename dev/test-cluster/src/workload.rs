@@ -79,8 +79,13 @@ pub fn apply<M: StateMachine>(
     (index, second): (u64, u64),
     command: M::Command,
 ) -> M::Response {
-    let context =
-        Context { index: LogIndex(index), term: Term(1), time: Duration::from_secs(second) };
+    let context = Context {
+        index: LogIndex(index),
+        term: Term(1),
+        time: Duration::from_secs(second),
+        version: M::version(),
+        date: None,
+    };
     machine.advance(&context);
     machine.apply(&context, command)
 }

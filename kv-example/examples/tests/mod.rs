@@ -122,7 +122,13 @@ fn recovery_wakes_subscriber_of_unchanged_key() {
     let key = "a".to_owned();
     apply(&mut store, (5, 0), put(&key, "old")).unwrap();
     assert!(!store.is_ready(&key, LogIndex(9)));
-    store.recovered(&Context { index: LogIndex(100), term: Term(2), time: Duration::ZERO });
+    store.recovered(&Context {
+        index: LogIndex(100),
+        term: Term(2),
+        time: Duration::ZERO,
+        version: 1,
+        date: None,
+    });
     assert!(store.is_ready(&key, LogIndex(9)));
 }
 

@@ -12,10 +12,12 @@ use raft_rsm::raft_core::{LogIndex, Term};
 
 use super::*;
 
-const CONTEXT: Context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+const CONTEXT: Context = context(1, 0);
 
-fn context(index: u64, seconds: u64) -> Context {
-    Context { index: LogIndex(index), term: Term(1), time: Duration::from_secs(seconds) }
+/// Returns a context under the rules of the newest version.
+const fn context(index: u64, seconds: u64) -> Context {
+    let time = Duration::from_secs(seconds);
+    Context { index: LogIndex(index), term: Term(1), time, version: u32::MAX, date: None }
 }
 
 /// Applies a committed command as a replica does.

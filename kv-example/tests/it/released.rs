@@ -11,7 +11,7 @@ use crate::witness::{WITNESS, wait_for_snapshots, wait_until_safe};
 /// The nodes take many snapshots, so that each program also reads the snapshots of the other.
 const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 
-/// Keeps a cluster at the version of the store in the previous release.
+/// Keeps a cluster at the versions of the store and of the library in the previous release.
 const HOLD: [&str; 2] = ["--version-max", "3"];
 
 /// The writes that the ordered caller keeps under way.
@@ -94,7 +94,9 @@ impl Upgrade {
         self.ordered.end();
         for id in 1..=3 {
             let log = self.cluster.node(id).logged();
-            assert!(self.cluster.node(id).runs() && !log.contains("diverged"), "{log}");
+            let has_verdict =
+                ["diverged", "outvoted", "other responses"].iter().any(|it| log.contains(it));
+            assert!(self.cluster.node(id).runs() && !has_verdict, "{log}");
         }
     }
 }
@@ -104,7 +106,7 @@ impl Upgrade {
 fn upgrade_and_return_serve_both_clients() {
     let mut upgrade = Upgrade::start(&[], 1);
     let old = upgrade.old.clone();
-    upgrade.replace(&[3, 2, 1], PROGRAM, &["--auto"]);
+    upgrade.replace(&[3, 2, 1], PROGRAM, &[&HOLD[..], &["--auto"]].concat());
     // The old program must also open a directory that the current one has created.
     upgrade.cluster.lose(2);
     std::fs::create_dir(upgrade.cluster.data(2)).unwrap();
@@ -112,6 +114,8 @@ fn upgrade_and_return_serve_both_clients() {
     upgrade.wait_for_library(4);
     upgrade.replace(&[1, 2, 3], &old, &[]);
     upgrade.replace(&[1, 2, 3], PROGRAM, &[]);
+    upgrade.wait_for_library(5);
+    wait_until_safe(&upgrade.cluster);
     upgrade.end();
 }
 
@@ -145,6 +149,7 @@ fn upgrade_and_return_keep_the_released_cluster_key() {
     let key = cluster.path("cluster.key");
     cluster.options = vec!["--tls".to_owned(), key.clone()];
     let mut cluster = cluster.init();
+    cluster.options.extend(HOLD.map(str::to_owned));
     for (id, program) in [PROGRAM, &old].into_iter().flat_map(|it| [(1, it), (2, it), (3, it)]) {
         program.clone_into(&mut cluster.program);
         cluster.restart(id);
@@ -169,7 +174,7 @@ fn upgrade_lets_the_new_program_import_into_old_nodes() {
     upgrade.end();
 }
 
-/// Each node leads while the nodes compare their checksums at least twice.
+/// Each node leads while the old nodes compare their checksums at least twice.
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
 fn upgrade_of_one_node_shows_no_divergence() {
@@ -197,6 +202,7 @@ fn upgrade_with_a_witness_and_return_lose_no_write() {
     (1..=3).for_each(|id| spawn(&mut cluster, id, &old));
     let load = Load::start(&cluster.members, 8);
     wait_until_safe(&cluster);
+    cluster.options.extend(HOLD.map(str::to_owned));
     for (before, after) in [(&*old, PROGRAM), (PROGRAM, &*old)] {
         cluster.kill(WITNESS);
         spawn(&mut cluster, WITNESS, after);

@@ -19,7 +19,7 @@ fn plan() -> Arc<Plan> {
 
 fn take(coordinator: &mut Coordinator, second: u64) -> Option<(Attempt, Step)> {
     let time = Duration::from_secs(second);
-    let context = Context { index: LogIndex(second), term: Term(1), time };
+    let context = Context { index: LogIndex(second), term: Term(1), time, version: 1, date: None };
     coordinator.advance(&context);
     let Response::Run(attempt, step, _) = coordinator.take(&context)? else { return None };
     Some((attempt, step))

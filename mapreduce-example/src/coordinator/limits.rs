@@ -106,7 +106,7 @@ pub(crate) const STRAGGLER_AFTER: Duration = Duration::from_mins(1);
 /// Checks a job's specification against the limits. The error is the reason for a refusal.
 ///
 /// Never change the error texts. They are part of the responses, which the replicas compare. During
-/// a rolling upgrade, a node with different texts would count as diverged and stop.
+/// a rolling upgrade, a node with different texts would be outvoted.
 pub(crate) fn check(spec: &JobSpec) -> Result<(), String> {
     let JobSpec { job, arguments, inputs, output, reducers, failures_max, token: _ } = spec;
     if job.len() > NAME_BYTES_MAX {

@@ -59,7 +59,13 @@ impl Table {
     }
 
     fn context(&self) -> Context {
-        Context { index: LogIndex(self.index), term: Term(1), time: self.time }
+        Context {
+            index: LogIndex(self.index),
+            term: Term(1),
+            time: self.time,
+            version: Coordinator::version(),
+            date: None,
+        }
     }
 
     pub(super) fn wait(&mut self, duration: Duration) {

@@ -108,7 +108,7 @@ fn of_divergence(text: &mut Exporter, status: &Status) {
     text.single("raft_diverged", "gauge", help, status.diverged.is_some().into());
     let help = "Members whose state differs from that of the majority, as far as this node knows.";
     text.single("raft_outvoted_members", "gauge", help, status.outvoted.len() as u64);
-    let help = "Whether the node has given other responses in its replay than in their first run.";
+    let help = "Whether a node of release 0.2.0 has differed from the first run in its replay.";
     text.single("raft_replay_differs", "gauge", help, status.replay_differs_at.is_some().into());
 }
 

@@ -7,6 +7,9 @@ use super::freshest::foundings;
 use super::node::of_error;
 use super::{Finding, Judge, Kind, Severity};
 
+/// From this version of the library on, the nodes compare their results.
+const LIBRARY_WITH_CHECKS: u32 = 5;
+
 pub(super) fn findings(judge: &Judge<'_>) -> Vec<Finding> {
     let mut findings = of_addresses(judge);
     findings.extend(of_leaders(judge));
@@ -21,6 +24,14 @@ pub(super) fn findings(judge: &Judge<'_>) -> Vec<Finding> {
         let problem = "a change of the voters is not complete";
         let remedy = "wait for its end, which needs a majority of the old and of the new voters";
         findings.push(Finding::new(Kind::JointConfiguration, Vec::new(), problem, remedy));
+    }
+    if (1..LIBRARY_WITH_CHECKS).contains(&freshest.library_version) {
+        let problem = format!(
+            "the nodes do not compare their results, because version {} of the library is in force",
+            freshest.library_version
+        );
+        let remedy = "finish the upgrade of all members, and start them without a version_max";
+        findings.push(Finding::new(Kind::NotCompared, Vec::new(), &problem, remedy));
     }
     // The bytes of sessions do not count, because idle sessions give them to active ones.
     let remembered = &freshest.remembered;

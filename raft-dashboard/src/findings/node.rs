@@ -18,10 +18,6 @@ const IF_OUTVOTED: &str = "if you are upgrading, start the previous program on e
     only if neither helps, move its data directory away and keep it, and let it join with an empty disk; see \
     docs/upgrade-checks.md";
 
-const IF_REPLAY_DIFFERS: &str = "if you have just gone back to this program, restart the node once more; if you are \
-    upgrading, start the previous program before the next snapshot; if the responses depend on a clock, \
-    start all nodes with --divergence-check-entries 0";
-
 /// A certificate gets a warning if it expires within this many hours.
 const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 
@@ -180,10 +176,6 @@ impl Node<'_, '_> {
             Trouble::Diverged if let Some(divergence) = status.diverged => {
                 self.diverged(divergence, status);
             }
-            Trouble::ReplayDiffers if let Some(index) = status.replay_differs_at => {
-                let text = format!("{text}, at or before index {index}");
-                self.say(Kind::ReplayDiffers, &text, IF_REPLAY_DIFFERS);
-            }
             Trouble::RefusesSnapshots if let Some(refusal) = &status.snapshot_refusal => {
                 let remedy = "mend the type before the disk is full";
                 self.say(Kind::RefusesSnapshots, &format!("{text}: {refusal}"), remedy);
@@ -219,7 +211,7 @@ impl Node<'_, '_> {
             self.id
         );
         self.add(Kind::Diverged, peer, &problem, IF_DIVERGED);
-        // Beside a witness, no majority of states can outvote the wrong one. So this finding must halt a rollout.
+        // Beside a witness, no majority can tell which node is wrong. So this finding must halt a rollout.
         if let Some(finding) = self.findings.last_mut().filter(|_| !status.witnesses().is_empty()) {
             finding.severity = Severity::Unsafe;
         }
@@ -261,8 +253,9 @@ impl Node<'_, '_> {
     fn reports_of_others(&mut self) {
         let id = self.id;
         if let Some(reporter) = self.judge.outvoted_reporter(id) {
-            let problem =
-                format!("node {id} was outvoted: its responses differ from those of the majority");
+            let problem = format!(
+                "node {id} is outvoted, and answers nothing: its responses or its state differ from those of the majority"
+            );
             self.add(Kind::Outvoted, reporter, &problem, IF_OUTVOTED);
         }
         for status in self.judge.statuses() {

@@ -1,13 +1,13 @@
 //! The messages between drivers that are not part of Raft, and their encoding as two numbers.
 //!
-//! On the wire, each of them has an index and a 32-bit value. For a checksum of a state, the index is that of the log.
-//! Each other kind has a tag in its place, which is a very high index that no log ever reaches. A node that does not
-//! know a tag ignores the message.
+//! On the wire, each of them has a 64-bit tag and a 32-bit value. A node ignores a tag that it does not know. Release
+//! 0.2.0 also sends tags below 2^63, the tags 0xf0 to 0xf4 in the highest byte, and `u64::MAX - 7`.
 
 use std::num::NonZeroU16;
 
 use raft_core::LogIndex;
 
+use super::check::{Aspect, Measured};
 use crate::status::Impairment;
 use crate::versions::{FIRST, LIBRARY_MIN};
 
@@ -17,15 +17,15 @@ const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
 const RESEND: LogIndex = LogIndex(u64::MAX - 5);
 const IMPAIRED: LogIndex = LogIndex(u64::MAX - 6);
-const COMPARED: LogIndex = LogIndex(u64::MAX - 7);
 const ROOM: LogIndex = LogIndex(u64::MAX - 8);
-/// These tags take only the highest byte. The other bytes hold a log index.
-const TAG_BITS: u64 = 0xff << 56;
-const RESTARTED: u64 = 0xf0 << 56;
-const OUTVOTED: u64 = 0xf1 << 56;
-const RESPONSES_QUESTION: u64 = 0xf2 << 56;
-const RESPONSES_ANSWER: u64 = 0xf3 << 56;
-const TENTATIVE_QUESTION: u64 = 0xf4 << 56;
+const ACCEPTS: LogIndex = LogIndex(u64::MAX - 9);
+const CHECKSUM_QUESTION: LogIndex = LogIndex(u64::MAX - 10);
+/// These tags take only the highest byte, and the other bytes hold the index of a check. Each stands for the responses,
+/// and the next number for the state.
+const CHECKSUM: u8 = 0xf6;
+const MISSED: u8 = 0xf8;
+const WITHHELD: u8 = 0xfa;
+const INDEX_BITS: u32 = 56;
 /// The 2^33 indexes from this one on encode [`SupportedVersions`]. The index is `PROGRAM + 2^17 * migrations +
 /// 2 * library`. A reader ignores the lowest bit.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
@@ -33,12 +33,12 @@ const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
 /// This bit of `library` stands for [`SupportedVersions::holds_library_back`].
 const HOLDS_BACK: u16 = 1 << 15;
 
-/// The running checksum at an index at which all replicas compare their states.
+/// A replica's result at a check.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct ChecksumPoint {
-    /// The last entry that the checksum covers.
-    pub index: LogIndex,
-    pub(crate) checksum: u32,
+pub struct Measurement {
+    pub(crate) aspect: Aspect,
+    pub(crate) index: LogIndex,
+    pub(crate) measured: Measured,
 }
 
 /// The state machine version and the library version that a node supports.
@@ -92,20 +92,12 @@ impl SupportedVersions {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerMessage {
-    /// A checksum of the sender's state.
-    Checksum(ChecksumPoint),
-    /// The sender has restarted, so its earlier checksums are void. It asks for the checksums from this index on.
-    Restarted(LogIndex),
-    /// Ends the answer to `Restarted`.
-    Compared,
-    /// A majority had this checksum, and the receiver had another one.
-    Outvoted(ChecksumPoint),
-    /// A checksum for the sender's baseline. It stops no node. The receiver answers with its own checksum.
-    ResponsesQuestion(ChecksumPoint),
-    /// The answer to `ResponsesQuestion` or `TentativeQuestion`.
-    ResponsesAnswer(ChecksumPoint),
-    /// Like `ResponsesQuestion`, but the sender has accepted a change, so the receiver ignores a checksum that differs.
-    TentativeQuestion(ChecksumPoint),
+    /// The sender's result at a check, for its leader.
+    Checksum(Measurement),
+    /// The leader asks for the receiver's latest `Checksum` or `Accepts` again.
+    ChecksumQuestion,
+    /// The sender was started with this value of [`crate::Options::accept_change`].
+    Accepts(u32),
     /// Asks for the receiver's state machine version and library version.
     VersionQuestion,
     /// The answer to `VersionQuestion`.
@@ -125,6 +117,8 @@ pub enum PeerMessage {
     Resend,
     /// Why the sender cannot serve, or `None` if it can again. A follower sends this to its leader.
     Impaired(Option<Impairment>),
+    /// The tag and the value of a message of another release.
+    Unknown(LogIndex, u32),
 }
 
 fn code_of(impairment: Option<Impairment>) -> u32 {
@@ -169,35 +163,39 @@ impl PeerMessage {
             CHOSEN => PeerMessage::Chosen,
             RESEND => PeerMessage::Resend,
             IMPAIRED => PeerMessage::Impaired(impairment_of(checksum)),
-            COMPARED => PeerMessage::Compared,
+            ACCEPTS => PeerMessage::Accepts(checksum),
+            CHECKSUM_QUESTION => PeerMessage::ChecksumQuestion,
             LogIndex(tagged) => {
-                let point = ChecksumPoint { index: LogIndex(tagged & !TAG_BITS), checksum };
-                match tagged & TAG_BITS {
-                    RESTARTED => PeerMessage::Restarted(point.index),
-                    OUTVOTED => PeerMessage::Outvoted(point),
-                    RESPONSES_QUESTION => PeerMessage::ResponsesQuestion(point),
-                    RESPONSES_ANSWER => PeerMessage::ResponsesAnswer(point),
-                    TENTATIVE_QUESTION => PeerMessage::TentativeQuestion(point),
-                    _ => PeerMessage::Checksum(ChecksumPoint { index, checksum }),
-                }
+                let [tag, ..] = tagged.to_be_bytes();
+                let measured = match tag & !1 {
+                    CHECKSUM => Measured::Checksum(checksum),
+                    MISSED => Measured::Missed,
+                    WITHHELD if checksum == 0 => Measured::Withheld,
+                    WITHHELD => Measured::Off,
+                    _ => return PeerMessage::Unknown(index, checksum),
+                };
+                let aspect = if tag & 1 == 0 { Aspect::Responses } else { Aspect::State };
+                let index = LogIndex(tagged % (1 << INDEX_BITS));
+                PeerMessage::Checksum(Measurement { aspect, index, measured })
             }
         }
     }
 
     pub(super) fn to_numbers(self) -> (LogIndex, u32) {
-        let tagged = |tag: u64, index: LogIndex| LogIndex(tag | (index.0 & !TAG_BITS));
         match self {
-            PeerMessage::Checksum(point) => (point.index, point.checksum),
-            PeerMessage::Restarted(index) => (tagged(RESTARTED, index), 0),
-            PeerMessage::Compared => (COMPARED, 0),
-            PeerMessage::Outvoted(it) => (tagged(OUTVOTED, it.index), it.checksum),
-            PeerMessage::ResponsesQuestion(it) => {
-                (tagged(RESPONSES_QUESTION, it.index), it.checksum)
+            PeerMessage::Checksum(Measurement { aspect, index, measured }) => {
+                let (tag, checksum) = match measured {
+                    Measured::Checksum(checksum) => (CHECKSUM, checksum),
+                    Measured::Missed => (MISSED, 0),
+                    Measured::Withheld => (WITHHELD, 0),
+                    Measured::Off => (WITHHELD, 1),
+                };
+                let tag = u64::from(tag + aspect as u8) << INDEX_BITS;
+                (LogIndex(tag + index.0 % (1 << INDEX_BITS)), checksum)
             }
-            PeerMessage::ResponsesAnswer(it) => (tagged(RESPONSES_ANSWER, it.index), it.checksum),
-            PeerMessage::TentativeQuestion(it) => {
-                (tagged(TENTATIVE_QUESTION, it.index), it.checksum)
-            }
+            PeerMessage::ChecksumQuestion => (CHECKSUM_QUESTION, 0),
+            PeerMessage::Accepts(value) => (ACCEPTS, value),
+            PeerMessage::Unknown(tag, value) => (tag, value),
             PeerMessage::VersionQuestion => (VERSION_QUESTION, u32::MAX),
             PeerMessage::VersionAnswer(SupportedVersions {
                 machine,

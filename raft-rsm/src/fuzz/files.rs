@@ -125,10 +125,11 @@ pub fn snapshot(dir: &Path, input: &[u8]) {
 
     let Ok((header, mut sessions)) = read_state(&mut { input }, u32::MAX) else { return };
     image.clear();
+    let header_time = header.time;
     header.write_to(&mut image).and_then(|()| sessions.freeze().write_to(&mut image)).unwrap();
     let (same_header, same_sessions) = read_state(&mut &image[..], u32::MAX).unwrap();
     assert_eq!((same_header, same_sessions.usage()), (header, sessions.usage()));
-    [header.time, Duration::MAX].into_iter().for_each(|time| sessions.expire(time));
+    [header_time, Duration::MAX].into_iter().for_each(|time| sessions.expire(time));
 }
 
 /// Corrects the checksums of a snapshot with one block.

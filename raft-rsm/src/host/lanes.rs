@@ -211,6 +211,7 @@ impl Runtime for LaneRuntime {
             Job::Apply | Job::BriefApply => &self.pools.commands,
             Job::Query => &self.pools.queries,
             Job::BuildSnapshot
+            | Job::HashState
             | Job::OpenSnapshot
             | Job::ReadSnapshot
             | Job::Backup

@@ -7,15 +7,14 @@
 //! The file holds [`MAGIC`], [`Machines`] in postcard, and a little-endian CRC32 of both.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use crate::replica::program_check::Acceptance;
-use crate::storage::baseline::{Accepted, FILE_BYTES_MAX, decode_file, encode_file};
+use crate::storage::baseline::{Accepted, FILE_BYTES_MAX, decode_file, encode_file, replace_file};
 use crate::storage::data_dir::SHARED;
-use crate::storage::fs::{FileSystem, create_anew, read_file};
+use crate::storage::fs::{FileSystem, read_file};
 use crate::storage::{Env, StorageError};
 use crate::user_types::shape::CommandShapes;
 use crate::{Quoted, with_causes};
@@ -68,8 +67,9 @@ pub(super) fn check_and_record(env: &Env, machines: Vec<Starting>) -> Result<(),
         }
         record.commands = commands;
     }
+    let write = |bytes: Vec<u8>| replace_file(&*env.fs, &dir, [TEMPORARY, FILE], &bytes);
     if next != stored
-        && let Err(error) = write(&*env.fs, &dir, &next)
+        && let Err(error) = encode_file(MAGIC, &next).and_then(write)
     {
         tracing::warn!(dir = %dir.display(), error = %with_causes(&error), "cannot record the shapes of the commands, so the next start may miss a changed program");
     }
@@ -87,19 +87,9 @@ fn read(fs: &dyn FileSystem, dir: &Path) -> Machines {
     bytes.and_then(|bytes| decode_file(MAGIC, &bytes)).unwrap_or_default()
 }
 
-fn write(fs: &dyn FileSystem, dir: &Path, machines: &Machines) -> io::Result<()> {
-    let temporary = dir.join(TEMPORARY);
-    let file = create_anew(fs, &temporary)?;
-    file.write_at(&encode_file(MAGIC, machines)?, 0)?;
-    file.sync()?;
-    drop(file);
-    fs.rename(&temporary, &dir.join(FILE))?;
-    fs.sync_dir(dir)
-}
-
 #[test]
 fn file_keeps_its_bytes() {
-    let accepted = Some(Accepted { value: 5, agreed_at: None });
+    let accepted = Some(Accepted::new(5));
     let machines = Machines::from([("m".to_owned(), Recorded { accepted, ..Recorded::default() })]);
     let bytes = encode_file(MAGIC, &machines).unwrap();
     assert_eq!(bytes[..bytes.len() - 4], *b"RAFTSHP\x01\x01\x01m\x01\x05\0\0\0");

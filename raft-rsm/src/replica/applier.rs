@@ -12,13 +12,15 @@
 //! | `query.rs` | answers queries |
 //! | `stopwatch.rs` | times the calls of the machine |
 //! | `snapshot.rs` | takes and restores snapshots |
-//! | `replay.rs` | compares a replay with the first run |
+//! | `checks.rs` | measures the results at each check, and judges them |
+//! | `replay.rs` | compares a replay with the baseline |
 //! | `database.rs` | saves and commits the state of a machine that has a database |
 //! | `failure.rs` | records a failure of the database for the next start |
 //! | `install.rs` | replaces a database by the leader's snapshot, without a stored copy |
 //! | `try_restore.rs` | tries to restore a backup into a machine, without a node |
 
 mod apply;
+mod checks;
 mod database;
 mod failure;
 mod install;
@@ -36,6 +38,8 @@ use std::time::Duration;
 
 use raft_core::{Configuration, EntryId, LogIndex};
 
+use self::checks::Checks;
+pub(crate) use self::checks::{Checked, Hashed};
 pub(crate) use self::database::Opened;
 use self::database::{Commits, Read};
 pub(crate) use self::install::{Installed, Staged};
@@ -53,7 +57,7 @@ use crate::replica::metrics::Recorded;
 use crate::replica::sessions::Sessions;
 use crate::replica::tasks::Tasks;
 use crate::versions::Rules;
-use crate::{ClusterId, Storage, versions};
+use crate::{ClusterId, Context, Storage, versions};
 
 /// While the average time per item ([`Applier::pace`]) is below this value, the applier wakes the driver only
 /// once for a whole batch of answers.
@@ -88,6 +92,7 @@ pub(crate) struct Applier {
     has_new_time: bool,
     /// The checksum of all commands and responses of the machine up to `applied`.
     checksum: RunningChecksum,
+    checks: Checks,
     /// `None` if the node keeps no baseline.
     replay: Option<Box<Replay>>,
     sessions: Sessions,
@@ -118,6 +123,8 @@ pub(crate) struct Applier {
     stopwatch: Stopwatch,
     /// Whether the latest run has ended because of `until`.
     has_yielded: bool,
+    /// Whether this run may be in the driver's task.
+    may_be_inline: bool,
     /// The time at which the applier must yield, because it runs in the driver's task, or on a thread that it
     /// shares with other replicas. `None` if the applier may run until its queue is empty.
     until: Option<Duration>,
@@ -153,7 +160,8 @@ impl Applier {
             applied: EntryId::ZERO,
             time: Duration::ZERO,
             has_new_time: false,
-            checksum: RunningChecksum::new(divergence_check_entries),
+            checksum: RunningChecksum::new(divergence_check_entries > 0),
+            checks: Checks::default(),
             replay: None,
             sessions: Sessions::default(),
             configuration: Configuration::default(),
@@ -169,6 +177,7 @@ impl Applier {
             items: 0,
             stopwatch: Stopwatch::default(),
             has_yielded: false,
+            may_be_inline: false,
             until: None,
             response: Vec::new(),
             shared,
@@ -202,6 +211,7 @@ impl Applier {
         let queue = Arc::clone(&self.shared.queue);
         self.until = until;
         let has_yielded = mem::take(&mut self.has_yielded);
+        self.may_be_inline = until.is_some() && !has_yielded;
         self.start_stopwatch(has_yielded);
         loop {
             let count;
@@ -216,7 +226,7 @@ impl Applier {
             self.end_lap();
             let now = self.lap_began_at();
             self.pace = now.saturating_sub(began_at) / items;
-            if until.is_some_and(|until| now >= until) {
+            if self.has_yielded || until.is_some_and(|until| now >= until) {
                 self.has_yielded = true;
                 return Some(self);
             }
@@ -239,6 +249,10 @@ impl Applier {
                         self.shared.queue.put_back(rest);
                         break;
                     }
+                }
+                Work::Hashed(hashed) => self.take_hash(hashed),
+                Work::Query(query) if self.checks.is_outvoted => {
+                    self.answer(Answer::Outvoted(query.id));
                 }
                 Work::Query(ref query) if let Some(lookup) = query.value.get() => {
                     let output = lookup::output(self.look_up(lookup, query.form), query.form);
@@ -296,6 +310,18 @@ impl Applier {
             .unwrap_or_else(|panic| report_panic(&self.shared.queue, &place(), panic))
     }
 
+    /// Returns the context of the entry `id` at the present log time.
+    #[inline]
+    fn context(&self, id: EntryId) -> Context {
+        Context {
+            index: self.machine_index(id.index),
+            term: id.term,
+            time: self.time,
+            version: self.version.max(versions::FIRST),
+            date: self.rules.date_at(self.time),
+        }
+    }
+
     fn answer(&self, answer: Answer) {
         self.shared.queue.answer(answer, self.pace >= QUICK);
     }
@@ -318,7 +344,7 @@ impl Applier {
             version,
             library_version: self.rules.library,
             skipped,
-            checksum: self.checksum_for_baseline(),
+            last_command: self.checks.last_command,
             busy_micros: mem::take(&mut self.stopwatch.busy_micros),
         }
     }

@@ -244,7 +244,7 @@ impl Bookmark {
         meta: SnapshotMeta,
         cluster: Option<ClusterId>,
     ) -> io::Result<Vec<u8>> {
-        let base = encode_base(&(meta.clone(), self.header), &self.sessions, cluster)?;
+        let base = encode_base(&(meta.clone(), self.header.clone()), &self.sessions, cluster)?;
         let (frames, bytes) = Frames::begin(&base)?;
         self.meta = meta;
         self.cluster = cluster;
@@ -336,7 +336,8 @@ fn configuration_at(log: &Restored, index: LogIndex) -> &Configuration {
 /// Reads the part that bookmarks and snapshot images have in common.
 pub(crate) fn read_state(from: &mut dyn Read, own: u32) -> io::Result<(ImageHeader, Sessions)> {
     let header = read_header(from, own)?;
-    Ok((header, Sessions::read_from(from, header.version)?))
+    let sessions = Sessions::read_from(from, header.version)?;
+    Ok((header, sessions))
 }
 
 fn read_header(from: &mut dyn Read, own: u32) -> io::Result<ImageHeader> {

@@ -4,16 +4,12 @@ use crc32fast::Hasher;
 use raft_core::LogIndex;
 
 use crate::Context;
-pub(crate) use crate::codec::peer_message::ChecksumPoint;
 use crate::deduplication::nanos;
 use crate::user_types::encode::Compared;
-use crate::versions::{LIBRARY_WITH_CANONICAL_FORM, Rules};
+use crate::versions::{LIBRARY_WITH_CANONICAL_FORM, LIBRARY_WITH_CHECKS, Rules};
 
-/// The checksum is reset to zero at each log index that is a multiple of this number. After a reset, a
-/// replica that has restored a snapshot without a checksum can take part in the comparison again. A reset
-/// also ends a false difference, which arises if a new version of the program serializes a response
-/// differently. The number is not configurable, because all replicas must use the same one.
-pub(crate) const ANEW_EACH_ENTRIES: u64 = 1 << 16;
+/// Before version 5 of the library, the checksum begins anew after each index that is a multiple of this number.
+const ANEW_EACH_ENTRIES: u64 = 1 << 16;
 
 /// Data is collected up to this size, in bytes, before it is added to the checksum. A CRC of a few
 /// bytes costs several times as much per byte as a CRC of many bytes.
@@ -27,51 +23,24 @@ const PENDING_BYTES_MAX: usize = 64 * 1024;
 /// still agree.
 const UNSERIALIZABLE: u64 = u64::MAX;
 
-/// A node keeps the checksums of at most this many resets. They cover a log of 67 million entries.
-pub(crate) const RESETS_MAX: usize = 1024;
-
-/// Returns whether the checksum is reset after the entry at `index`.
-pub(crate) fn is_reset(index: LogIndex) -> bool {
-    index.0.is_multiple_of(ANEW_EACH_ENTRIES)
-}
-
-/// Returns the first reset at or after `index`.
-pub(crate) fn next_reset(index: LogIndex) -> LogIndex {
-    LogIndex(index.0.checked_next_multiple_of(ANEW_EACH_ENTRIES).unwrap_or(u64::MAX))
-}
-
-/// Returns whether the checksum at `later` includes the one at `earlier`. Applying entries never makes different
-/// checksums equal. So if two nodes differed at `earlier` and agree at `later`, one has rebuilt its state.
-pub(crate) fn covers(later: LogIndex, earlier: LogIndex) -> bool {
-    (earlier..=next_reset(earlier)).contains(&later)
-}
-
 /// A CRC32 of all commands and responses of the machine. If the sums of two replicas differ once, they stay
-/// different. So a divergence shows at each later comparison, until the next reset ([`ANEW_EACH_ENTRIES`]).
+/// different. So a divergence shows at each later check.
 #[derive(Debug)]
 pub(crate) struct RunningChecksum {
-    /// The distance between two [`ChecksumPoint`]s, in entries: a point is made at each index that is a
-    /// multiple of this number. 0 turns the points off.
-    point_each_entries: u64,
-    /// The checksum of all data except `pending`. `None` if `point_each_entries` is 0, or if a snapshot without
-    /// a checksum was restored. After such a restore, the checksum is known again from its next reset on.
+    /// See [`crate::Options::divergence_check_entries`].
+    pub(crate) is_on: bool,
+    /// The checksum of all data except `pending`. `None` if the checksum is off, or if a snapshot without one was
+    /// restored.
     sum: Option<Hasher>,
     /// Data that is not in `sum` yet. The buffer is reused, so that adding a command needs no
     /// allocation.
     pending: Vec<u8>,
-    /// A lower bound on the index of the next checksum point. For entries below it, `passed` returns early
-    /// and avoids a division.
-    next_point: u64,
 }
 
 impl RunningChecksum {
-    /// Creates the checksum of a machine that has applied no command. If `point_each_entries` is 0,
-    /// no checksum is computed.
-    pub(crate) fn new(point_each_entries: u64) -> RunningChecksum {
-        let mut checksum =
-            RunningChecksum { point_each_entries, sum: None, pending: Vec::new(), next_point: 0 };
-        checksum.restored(Some(0));
-        checksum
+    /// Creates the checksum of a machine that has applied no command.
+    pub(crate) fn new(is_on: bool) -> RunningChecksum {
+        RunningChecksum { is_on, sum: is_on.then(Hasher::new), pending: Vec::new() }
     }
 
     /// Returns the checksum. Each snapshot stores it, so that a replica's divergence is still detected after
@@ -84,21 +53,15 @@ impl RunningChecksum {
 
     /// Continues from `value`, the checksum in the snapshot that was restored.
     pub(crate) fn restored(&mut self, value: Option<u32>) {
-        let value = value.filter(|_| self.point_each_entries > 0);
+        let value = value.filter(|_| self.is_on);
         self.sum = value.map(Hasher::new_with_initial);
         self.pending.clear();
     }
 
-    /// Adds a command, as it is serialized in the log, and its response. Returns whether that has put the order of a map
-    /// or a set into the checksum.
+    /// Adds a command, as it is serialized in the log, and its response.
     #[inline]
-    pub(crate) fn applied(
-        &mut self,
-        context: &Context,
-        command: &[u8],
-        response: &dyn Compared,
-    ) -> bool {
-        let Some(sum) = &mut self.sum else { return false };
+    pub(crate) fn applied(&mut self, context: &Context, command: &[u8], response: &dyn Compared) {
+        let Some(sum) = &mut self.sum else { return };
         let pending = &mut self.pending;
         let fields = [context.index.0, context.term.0, nanos(context.time), command.len() as u64];
         pending.extend_from_slice(fields.map(u64::to_le_bytes).as_flattened());
@@ -126,7 +89,6 @@ impl RunningChecksum {
             pending.clear();
             pending.shrink_to(PENDING_BYTES_MAX);
         }
-        order_counts
     }
 
     /// Adds `pending` to the checksum at the end of each batch, so that the buffer stays small on a replica
@@ -144,31 +106,17 @@ impl RunningChecksum {
         self.pending = Vec::new();
     }
 
-    /// Returns the checksum point at `index`, if there is one. Must be called once for each entry, in ascending
-    /// order and after the entry is applied, because this method also resets the checksum.
+    /// Is called after each entry, with the version of the library that is in force.
     #[inline]
-    pub(crate) fn passed(&mut self, index: LogIndex) -> Option<ChecksumPoint> {
-        if index.0 < self.next_point {
-            return None;
-        }
-        let next = |each| index.0.saturating_add(1).checked_next_multiple_of(each);
-        let points = [self.point_each_entries, ANEW_EACH_ENTRIES].into_iter().filter_map(next);
-        self.next_point = points.min().unwrap_or(u64::MAX);
-        let begins_anew = is_reset(index);
-        if !begins_anew && !index.0.is_multiple_of(self.point_each_entries) {
-            return None;
-        }
-        let point = self.value().map(|checksum| ChecksumPoint { index, checksum });
-        if begins_anew {
+    pub(crate) fn passed(&mut self, index: LogIndex, library: u32) {
+        if index.0.is_multiple_of(ANEW_EACH_ENTRIES) && library < LIBRARY_WITH_CHECKS {
             self.restored(Some(0));
         }
-        point
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
     use std::collections::HashMap;
     use std::time::Duration;
 
@@ -177,11 +125,16 @@ mod tests {
 
     use super::*;
 
-    const CONTEXT: Context =
-        Context { index: LogIndex(7), term: Term(3), time: Duration::from_millis(5) };
+    const CONTEXT: Context = Context {
+        index: LogIndex(7),
+        term: Term(3),
+        time: Duration::from_millis(5),
+        version: 1,
+        date: None,
+    };
 
     fn after(context: &Context, command: &[u8], response: &impl Serialize) -> u32 {
-        let mut checksum = RunningChecksum::new(1);
+        let mut checksum = RunningChecksum::new(true);
         checksum.applied(context, command, response);
         checksum.value().expect("it is on")
     }
@@ -228,82 +181,50 @@ mod tests {
             let map = map();
             let entries = Vec::from_iter(&map);
             assert_eq!(after(&CONTEXT, b"add", &map), after(&CONTEXT, b"add", &entries));
-            let mut checksum = RunningChecksum::new(1);
-            assert!(!checksum.applied(&CONTEXT, b"add", &entries));
-            assert!(checksum.applied(&CONTEXT, b"add", &map));
         });
     }
 
     #[test]
     fn restored_checksum_continues() {
-        let mut one = RunningChecksum::new(2);
+        let mut one = RunningChecksum::new(true);
         one.applied(&CONTEXT, b"add", &1u8);
-        let mut other = RunningChecksum::new(3);
+        let mut other = RunningChecksum::new(true);
         other.restored(one.value());
         for checksum in [&mut one, &mut other] {
             checksum.applied(&CONTEXT, b"sub", &2u8);
         }
         assert!(one.value().is_some());
         assert_eq!(one.value(), other.value());
-        let one = one.passed(LogIndex(6));
-        let other = other.passed(LogIndex(6));
-        assert!(one.is_some());
-        assert_eq!(one, other, "how often a mark is made changes no mark");
     }
 
     #[test]
-    fn one_difference_shows_at_every_later_mark() {
-        let mut pair = [RunningChecksum::new(1), RunningChecksum::new(1)];
+    fn one_difference_shows_at_every_later_check() {
+        let mut pair = [RunningChecksum::new(true), RunningChecksum::new(true)];
         for (checksum, response) in pair.iter_mut().zip(0u8..) {
             checksum.applied(&CONTEXT, b"add", &response);
         }
         for _ in 0..10_000 {
-            pair.iter_mut().for_each(|checksum| _ = checksum.applied(&CONTEXT, b"add", &9u8));
+            pair.iter_mut().for_each(|checksum| checksum.applied(&CONTEXT, b"add", &9u8));
             assert_ne!(pair[0].value(), pair[1].value());
         }
     }
 
     #[test]
-    fn checksum_is_unknown_without_marks_or_a_stored_value() {
-        let mut off = RunningChecksum::new(0);
-        off.restored(Some(5));
-        off.applied(&CONTEXT, b"add", &1u8);
-        assert_eq!((off.value(), off.passed(LogIndex(0))), (None, None));
-        let mut unknown = RunningChecksum::new(1);
-        unknown.restored(None);
-        unknown.applied(&CONTEXT, b"add", &1u8);
-        assert_eq!((unknown.value(), unknown.passed(LogIndex(9))), (None, None));
-    }
-
-    #[test]
-    fn checksum_begins_anew_at_the_same_index_everywhere() {
-        let mut known = RunningChecksum::new(1000);
-        let mut unknown = RunningChecksum::new(1 << 20);
-        unknown.restored(None);
-        let mut off = RunningChecksum::new(0);
-        let all = |checksums: [&mut RunningChecksum; 3], index: u64| {
-            checksums.map(|checksum| {
-                checksum.applied(&CONTEXT, b"add", &1u8);
-                checksum.passed(LogIndex(index))
-            })
-        };
-        let marks = all([&mut known, &mut unknown, &mut off], ANEW_EACH_ENTRIES);
-        assert_matches!(marks, [Some(_), None, None]);
-        let marks = all([&mut known, &mut unknown, &mut off], 2 * ANEW_EACH_ENTRIES);
-        assert_matches!(marks, [Some(one), Some(other), None] if one == other);
-    }
-
-    #[test]
-    fn marks_are_at_each_multiple_and_where_the_sum_begins_anew() {
-        let mut checksum = RunningChecksum::new(30_000);
-        let marks = (1..140_000).filter_map(|index| checksum.passed(LogIndex(index)));
-        let indexes: Vec<u64> = marks.map(|mark| mark.index.0).collect();
-        assert_eq!(indexes, [30_000, 60_000, 65_536, 90_000, 120_000, 131_072]);
+    fn unknown_checksum_begins_anew_by_itself_only_before_version_5() {
+        for (is_on, library, value) in [(true, 4, Some(0)), (true, 5, None), (false, 4, None)] {
+            let mut checksum = RunningChecksum::new(is_on);
+            checksum.restored(None);
+            checksum.applied(&CONTEXT, b"add", &1u8);
+            checksum.passed(LogIndex(ANEW_EACH_ENTRIES - 1), library);
+            assert_eq!(checksum.value(), None);
+            checksum.passed(LogIndex(ANEW_EACH_ENTRIES), library);
+            assert_eq!(checksum.value(), value);
+        }
     }
 
     #[test]
     fn checksum_buffer_is_reused_and_shrinks() {
-        let mut checksum = RunningChecksum::new(1);
+        let mut checksum = RunningChecksum::new(true);
         let tell = |checksum: &mut RunningChecksum, response_bytes| {
             checksum.applied(&CONTEXT, b"add", &vec![1u8; response_bytes]);
             (checksum.pending.as_ptr(), checksum.pending.capacity())
@@ -318,9 +239,9 @@ mod tests {
 
     #[test]
     fn freed_buffer_changes_no_checksum() {
-        let mut pair = [RunningChecksum::new(1), RunningChecksum::new(1)];
+        let mut pair = [RunningChecksum::new(true), RunningChecksum::new(true)];
         for _ in 0..3 {
-            pair.iter_mut().for_each(|checksum| _ = checksum.applied(&CONTEXT, b"add", &9u8));
+            pair.iter_mut().for_each(|checksum| checksum.applied(&CONTEXT, b"add", &9u8));
             pair[0].shrink();
         }
         assert_eq!((pair[0].value(), pair[0].pending.capacity()), (pair[1].value(), 0));

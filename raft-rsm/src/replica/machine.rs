@@ -27,7 +27,7 @@ use crate::user_types::check::{Unfit, check};
 use crate::user_types::encode::{Compared, Encode};
 use crate::user_types::fingerprint::Fingerprints;
 use crate::user_types::shape::{CommandShapes, MachineShapes};
-use crate::versions::{self, FIRST};
+use crate::versions::{self, FIRST, LIBRARY, LIBRARY_MIN, Rules};
 use crate::{Admission, Authorization, Context, Principal, Restorer, SnapshotView, StateMachine};
 
 /// The names of the user's functions, for the error after a panic in one of them.
@@ -203,10 +203,11 @@ pub(crate) trait Machine: Any + Send {
 /// The [`crate::Reader`] of any machine. It answers like [`Machine::query_with_time`].
 pub(crate) type Reader = crate::Reader<Value, Option<Value>>;
 
-fn program_of<M: StateMachine>(migrations: Vec<u32>) -> Program {
+/// Takes only the migrations from `known`.
+fn program_of<M: StateMachine>(known: Program) -> Program {
     // The machine of a witness has no commands.
     let commands = (size_of::<M::Command>() > 0).then(|| MachineShapes::of::<M>().of_commands());
-    Program { service: M::service_name().map(str::to_owned), migrations, commands }
+    Program { service: M::service_name().map(str::to_owned), commands, ..known }
 }
 
 impl<M: StateMachine> Machine for M {
@@ -223,8 +224,11 @@ impl<M: StateMachine> Machine for M {
     }
 
     fn program(&mut self) -> Program {
-        let migrations = self.database().map_or_default(|it| it.migration_checksums());
-        program_of::<M>(migrations)
+        let [migrations, latest_migrations] = [LIBRARY_MIN, LIBRARY].map(|library| {
+            let checksums = || self.database().map_or_default(|it| it.migration_checksums());
+            Rules { library, date_offset: 0 }.apply_to(checksums)
+        });
+        program_of::<M>(Program { migrations, latest_migrations, ..Program::default() })
     }
 
     fn command_shapes(&self) -> CommandShapes {
@@ -419,7 +423,7 @@ pub(crate) trait Validator: Any + Send + Sync {
 
     fn shapes(&self) -> &MachineShapes;
 
-    fn program(&self, migrations: Vec<u32>) -> Program;
+    fn program(&self, migrations: Program) -> Program;
 
     /// Decodes and checks `command`, which is in the format of the state machine version `versions.body`.
     ///
@@ -517,7 +521,7 @@ impl<M: StateMachine> Validator for MachineValidator<M> {
         &self.shapes
     }
 
-    fn program(&self, migrations: Vec<u32>) -> Program {
+    fn program(&self, migrations: Program) -> Program {
         program_of::<M>(migrations)
     }
 

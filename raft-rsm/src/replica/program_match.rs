@@ -39,17 +39,21 @@ impl Program {
             ));
         }
         let commands = self.command_shapes().zip(theirs.command_shapes());
-        if let Some(place) = commands.and_then(|(ours, theirs)| ours.changes_since(&theirs).misread)
-        {
+        let misread = |(ours, theirs): (CommandShapes, CommandShapes)| {
+            let foreign = || theirs.foreign_to(&ours).filter(|_| names.is_none());
+            ours.changes_since(&theirs).misread.or_else(foreign)
+        };
+        if let Some(place) = commands.and_then(misread) {
             return ProgramMatch::OtherService(format!(
                 "node {own} would misread the commands of node {peer}: {place}; restart the wrong one with the right \
                  program, on the same directory"
             ));
         }
-        let mut migrations = (1..).zip(self.migrations.iter().zip(&theirs.migrations));
+        let ours = self.migrations.iter().zip(&self.latest_migrations);
+        let mut migrations = (1..).zip(ours.zip(&theirs.migrations));
         let shares_migrations = migrations.clone().next().is_some();
-        match migrations.find(|(_, (ours, theirs))| ours != theirs) {
-            Some((version, (edited, ran))) => ProgramMatch::OtherMigration(format!(
+        match migrations.find(|(_, ((old, new), theirs))| old != theirs && new != theirs) {
+            Some((version, ((_, edited), ran))) => ProgramMatch::OtherMigration(format!(
                 "the migration to version {version} differs between nodes {own} and {peer}, so they would get \
                  different databases; undo the edit; if node {own} has the edit, and it changes no result, begin \
                  the script with the line `-- harmless edit: {ran:08x} -> {edited:08x}`"
@@ -95,9 +99,10 @@ mod tests {
         let program = |name: Option<&str>, migrations: &[u32]| Program {
             service: name.map(str::to_owned),
             migrations: migrations.to_vec(),
+            latest_migrations: migrations.to_vec(),
             commands: None,
         };
-        let reported = program(theirs.0, theirs.1).reported_at(theirs.2);
+        let reported = program(theirs.0, theirs.1).reported_at(theirs.2, 0);
         program(ours.0, ours.1).compare(NodeId(1), NodeId(2), reported.as_deref())
     }
 
@@ -125,7 +130,7 @@ mod tests {
                 of::<Command>()
             }};
         }
-        let members = commands!(Deposit, Withdraw).reported_at(1);
+        let members = commands!(Deposit, Withdraw).reported_at(1, 0);
         let compare = |ours: Program| ours.compare(NodeId(1), NodeId(2), members.as_deref());
         assert!(compare(commands!(Withdraw, Deposit)).wait().unwrap().contains("would misread"));
         assert_eq!(compare(commands!(Deposit, Withdraw, Close)), ProgramMatch::Unknown);

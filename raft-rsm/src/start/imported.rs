@@ -10,7 +10,7 @@ use raft_core::{
     Write, WriteId,
 };
 
-use crate::codec::image::ImageHeader;
+use crate::codec::image::{ImageHeader, Provenance};
 use crate::deduplication::nanos;
 use crate::replica::sessions::Sessions;
 use crate::runtime::ThreadRuntime;
@@ -40,7 +40,8 @@ impl Inspection {
             date_offset: nanos(date).wrapping_sub(nanos(time)),
             skipped: 0,
             time,
-            checksum: None,
+            checksum: Some(0),
+            provenance: Provenance::default(),
         };
         block_on(create(view, header, scratch))?;
         Inspection::back_up(scratch, to)

@@ -43,8 +43,9 @@ impl Start {
     /// Returns `None`, and changes nothing, unless the directory is an unused one of this node.
     async fn release(&self, env: &Env) -> Result<Option<Identity>, StorageError> {
         let read = |env: &Env| Ok(Baseline::read(&*env.fs, &env.options.dir));
-        // This saves opening the storage of another service, which may write to it.
-        if env.run(Job::Baseline, read).await?.is_some_and(|it| !it.checksums.is_empty()) {
+        // A node stores a baseline only once it has entries. This test saves opening the storage of another service,
+        // which may write to it.
+        if env.run(Job::Baseline, read).await?.is_some() {
             return Ok(None);
         }
         let Some(factory) = self.own_storage.clone() else {

@@ -1,8 +1,7 @@
-//! The *baseline*: a file in the data directory that describes how the node has run so far. The next start
-//! compares its program with the baseline (`replica/program_check.rs`).
+//! The *baseline*: a file in the data directory with the shapes of the stored commands. The next start compares its
+//! program with the baseline (`replica/program_check.rs`).
 //!
-//! Invariant: a node can run without the file. It may be missing, damaged or outdated, because old data lacks
-//! it, and because most writes of it are not synced. So each record names the entry that it describes.
+//! Invariant: a node can run without the file. Old data lacks it, and the records in the log catch a misreading too.
 //!
 //! The file holds [`MAGIC`], a [`Baseline`] in postcard, and a little-endian CRC32 of both. [`BaselineFile`] also
 //! writes the file of `service_name.rs`, because a baseline shows when that is safe.
@@ -12,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, OnceLock};
 
 use raft_core::{EntryId, Incarnation, LogIndex, NodeId};
 use serde::de::DeserializeOwned;
@@ -21,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use super::data_dir::{IDENTITY, read_identity};
 use super::fs::{FileSystem, create_anew, read_file};
 use super::{StorageError, service_name};
-use crate::sync::lock;
 use crate::user_types::shape::{CommandShapes, StateShapes};
 use crate::with_causes;
 
@@ -46,45 +44,38 @@ pub(crate) struct Baseline {
     pub(crate) accepted: Option<Accepted>,
     /// The commands of the latest program that has applied the whole log.
     pub(crate) commands: CommandShapes,
-    /// The last entry of a snapshot, and the state in it.
+    /// The last entry of a snapshot, and the state in it. Only releases 0.1.5 to 0.2.0 have added to this field and
+    /// the following ones.
     pub(crate) state: Option<(EntryId, StateShapes)>,
     /// Checksums of the responses, in the order of the log.
     pub(crate) checksums: Vec<Recorded>,
-    /// The voters whose responses have differed from this node's, each with the latest index of a difference.
-    /// While there is any, the responses may not be repeatable, so no checksum counts as confirmed. The node
-    /// lists itself if a replay has differed from the first run.
+    /// The voters whose responses have differed from this node's. While there is any, no checksum counts.
     pub(crate) differing: BTreeMap<NodeId, LogIndex>,
-    pub(crate) outvoted: Option<Outvoted>,
+    /// This field is no longer read.
+    pub(crate) outvoted: Option<(LogIndex, Option<u32>, u32, EntryId, bool)>,
 }
 
 /// See [`crate::Options::accept_change`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Accepted {
     pub(crate) value: u64,
-    /// The index at which all voters have agreed again. Up to it, the checksums may differ because of the change.
-    pub(crate) agreed_at: Option<LogIndex>,
+    /// This field is no longer read.
+    agreed_at: Option<LogIndex>,
 }
 
-/// The running checksum after the entry `id`. It lacks the machine's digest, which a program may change without
-/// changing any data.
+impl Accepted {
+    pub(crate) fn new(value: u64) -> Accepted {
+        Accepted { value, agreed_at: None }
+    }
+}
+
+/// The running checksum after the entry `id`.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recorded {
     pub(crate) id: EntryId,
     pub(crate) checksum: u32,
     /// Whether all voters had the same checksum. In a file that release 0.1.5 has stored, a majority was enough.
     pub(crate) is_confirmed: bool,
-}
-
-/// A majority had another checksum than this node.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Outvoted {
-    pub(crate) index: LogIndex,
-    pub(crate) own: Option<u32>,
-    pub(crate) majority: u32,
-    /// The end of the log at that time. A later snapshot cannot have come from the wrong state.
-    pub(crate) last: EntryId,
-    /// Whether that log was known to be committed up to `index`.
-    pub(crate) is_committed: bool,
 }
 
 impl Baseline {
@@ -96,7 +87,7 @@ impl Baseline {
         if let Err(error) = &read
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %path.display(), error = %with_causes(&error), "cannot read the baseline, so this program is not compared with the previous one");
+            tracing::warn!(path = %path.display(), error = %with_causes(&error), "cannot read the baseline, so the types of the commands are not compared with those of the previous program");
         }
         read.ok()
     }
@@ -149,34 +140,23 @@ pub(super) fn adopt_shapes(fs: &dyn FileSystem, dir: &Path) -> Result<(), Storag
     fs.rename(&path, &dir.join(BASELINE)).map_err(StorageError::io("rename", &path))
 }
 
-/// The baseline of a running node. At most one write is in progress, and only the newest content waits for it.
+/// The baseline of a running node.
 pub(crate) struct BaselineFile {
     fs: Arc<dyn FileSystem>,
     pub(crate) dir: PathBuf,
-    writes: Mutex<Writes>,
-}
-
-#[derive(Default)]
-struct Writes {
-    next: Option<Box<Baseline>>,
-    is_running: bool,
-    /// Whether the file says that the node was outvoted. Only a write that adds, keeps or removes this is synced.
-    is_outvoted: bool,
-    has_failed: bool,
-    /// The name and the commands of this program, while the directory lacks a name.
-    unstored_name: Option<(&'static str, CommandShapes)>,
+    /// The name of this program, if the directory lacks a name.
+    unstored_name: OnceLock<&'static str>,
 }
 
 impl BaselineFile {
     pub(crate) fn new(fs: Arc<dyn FileSystem>, dir: PathBuf) -> BaselineFile {
-        BaselineFile { fs, dir, writes: Mutex::default() }
+        BaselineFile { fs, dir, unstored_name: OnceLock::new() }
     }
 
     /// Reads the baseline, if it describes the directory `own`, or the directory from which `own` was recovered.
     /// The call blocks.
     pub(crate) fn read(&self, own: Incarnation) -> Option<Baseline> {
         let baseline = Baseline::read(&*self.fs, &self.dir)?;
-        lock(&self.writes).is_outvoted = baseline.outvoted.is_some();
         let described = baseline.incarnation?;
         let is_former = || {
             read_identity(&*self.fs, &self.dir.join(IDENTITY))
@@ -188,12 +168,11 @@ impl BaselineFile {
     /// Fails if the directory belongs to another service than `own`. Otherwise returns the name of its service.
     /// The call blocks.
     ///
-    /// A directory without a name gets `own`: at once if it `is_new`, and otherwise with the first baseline that
-    /// has this program's `commands`, because the program has then applied the log.
+    /// A directory without a name gets `own`: at once if it `is_new`, and otherwise with the baseline,
+    /// because the program has then applied the log.
     pub(crate) fn claim(
         &self,
         own: Option<&'static str>,
-        commands: CommandShapes,
         is_new: bool,
     ) -> Result<Option<String>, StorageError> {
         let stored = match service_name::check(&*self.fs, &self.dir, own) {
@@ -204,7 +183,7 @@ impl BaselineFile {
         if is_new {
             self.store_name(own);
         } else {
-            lock(&self.writes).unstored_name = Some((own, commands));
+            self.unstored_name.get_or_init(|| own);
         }
         Ok(Some(own.to_owned()))
     }
@@ -215,48 +194,36 @@ impl BaselineFile {
         }
     }
 
-    /// Returns whether the caller must start a thread that calls [`BaselineFile::write_queued`].
-    pub(crate) fn queue(&self, baseline: Box<Baseline>) -> bool {
-        let mut writes = lock(&self.writes);
-        writes.next = Some(baseline);
-        !std::mem::replace(&mut writes.is_running, true)
-    }
-
-    /// Blocks until no content waits. A failure is only logged, because the node can run without the file.
-    pub(crate) fn write_queued(&self) {
-        let mut writes = lock(&self.writes);
-        while let Some(baseline) = writes.next.take() {
-            let syncs = writes.is_outvoted || baseline.outvoted.is_some();
-            let name = writes.unstored_name.take_if(|(_, commands)| *commands == baseline.commands);
-            drop(writes);
-            if let Some((name, _)) = name {
-                self.store_name(name);
-            }
-            let written = self.write(&baseline, syncs);
-            writes = lock(&self.writes);
-            match &written {
-                Ok(()) => writes.is_outvoted = baseline.outvoted.is_some(),
-                Err(_) if writes.has_failed => {}
-                Err(error) => {
-                    tracing::warn!(dir = %self.dir.display(), error = %with_causes(error), "cannot write the baseline, so the next start may miss a changed program");
-                }
-            }
-            writes.has_failed = written.is_err();
+    /// The call blocks. A failure is only logged, because the node can run without the file.
+    pub(crate) fn store(&self, baseline: &Baseline) {
+        if let Some(name) = self.unstored_name.get() {
+            self.store_name(name);
         }
-        writes.is_running = false;
-    }
-
-    fn write(&self, baseline: &Baseline, syncs: bool) -> io::Result<()> {
-        let temporary = self.dir.join(TEMPORARY);
-        let file = create_anew(&*self.fs, &temporary)?;
-        file.write_at(&baseline.encode()?, 0)?;
-        if syncs {
-            file.sync()?;
+        let write =
+            |bytes: Vec<u8>| replace_file(&*self.fs, &self.dir, [TEMPORARY, BASELINE], &bytes);
+        if let Err(error) = baseline.encode().and_then(write) {
+            tracing::warn!(dir = %self.dir.display(), error = %with_causes(&error), "cannot write the baseline, so the next start may miss a changed program");
         }
-        drop(file);
-        self.fs.rename(&temporary, &self.dir.join(BASELINE))?;
-        if syncs { self.fs.sync_dir(&self.dir) } else { Ok(()) }
     }
+}
+
+/// Gives the file `name` this content durably, unless it has that content already.
+pub(crate) fn replace_file(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    [temporary, name]: [&str; 2],
+    content: &[u8],
+) -> io::Result<()> {
+    if read_file(fs, &dir.join(name), FILE_BYTES_MAX).is_ok_and(|stored| stored == content) {
+        return Ok(());
+    }
+    let temporary = dir.join(temporary);
+    let file = create_anew(fs, &temporary)?;
+    file.write_at(content, 0)?;
+    file.sync()?;
+    drop(file);
+    fs.rename(&temporary, &dir.join(name))?;
+    fs.sync_dir(dir)
 }
 
 #[cfg(test)]
@@ -277,13 +244,7 @@ mod tests {
             state: Some((id, StateShapes::default())),
             checksums: vec![Recorded { id, checksum: 5, is_confirmed: true }],
             differing: [(NodeId(3), LogIndex(6))].into(),
-            outvoted: Some(Outvoted {
-                index: LogIndex(8),
-                own: Some(10),
-                majority: 11,
-                last: id,
-                is_committed: true,
-            }),
+            outvoted: Some((LogIndex(8), Some(10), 11, id, true)),
             ..of(7)
         };
         let parts: [&[u8]; 9] = [
@@ -337,8 +298,7 @@ mod tests {
 
     fn file_with(dir: &Path, baseline: Baseline) -> BaselineFile {
         let file = BaselineFile::new(Arc::new(StdFileSystem), dir.to_owned());
-        file.queue(Box::new(baseline));
-        file.write_queued();
+        file.store(&baseline);
         file
     }
 
@@ -367,14 +327,10 @@ mod tests {
     }
 
     #[test]
-    fn newest_baseline_is_read_only_by_its_own_directory() {
+    fn baseline_is_read_only_by_its_own_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let file = BaselineFile::new(Arc::new(StdFileSystem), dir.path().to_owned());
-        assert!(file.queue(Box::new(of(6))));
-        assert!(!file.queue(Box::new(of(7))));
-        file.write_queued();
+        let file = file_with(dir.path(), of(7));
         assert_eq!(file.read(Incarnation(7)), Some(of(7)));
         assert_eq!(file.read(Incarnation(6)), None);
-        assert!(file.queue(Box::new(of(7))));
     }
 }

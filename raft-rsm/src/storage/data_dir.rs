@@ -15,7 +15,7 @@
 //! snapshots/
 //! state/       the files of a `Database`: see `state_folder.rs`
 //! files        in a backup: the lengths and checksums of its files
-//! shapes       in a backup: the shapes of the user's types: see `baseline.rs`
+//! shapes       in a backup: the shapes of the commands: see `baseline.rs`
 //! group        in the backup of a group: its id and its machine
 //! copy-incomplete  while a backup or a restore writes the directory: see `incomplete.rs`
 //! damaged/     during a repair: the log files as they were before it

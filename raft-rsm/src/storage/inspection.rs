@@ -261,12 +261,9 @@ impl Original for Inspection {
 
     fn baseline(&self) -> Option<Baseline> {
         let baseline = self.stored_baseline();
-        if baseline.is_none() || self.has_file_list {
-            let types =
-                if baseline.is_none() { ", or a changed type that still decodes" } else { "" };
+        if baseline.is_none() {
             tracing::warn!(
-                "this data has no baseline of responses, so the trial does not fail for a changed `apply`{types}; \
-                 before an upgrade, compare the checksums of both programs: see docs/backups.md#compare-two-programs"
+                "this data has no baseline, so the trial does not compare the types of its commands"
             );
         }
         baseline

@@ -29,7 +29,7 @@ pub(crate) fn explore(orders: usize, test: impl Fn() + Send + Sync + 'static) {
 }
 
 /// Lets other threads run, and returns when `mutex` is free.
-pub(super) fn await_turn_at<T>(mutex: &Mutex<T>) {
+pub(super) fn await_turn_at<T: ?Sized>(mutex: &Mutex<T>) {
     while IS_EXPLORING.get() && !std::thread::panicking() {
         shuttle::thread::sleep(Duration::ZERO);
         if !matches!(mutex.try_lock(), Err(TryLockError::WouldBlock)) {

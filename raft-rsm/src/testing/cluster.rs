@@ -14,7 +14,12 @@ use super::rules::{PATIENCE, holds_within};
 use super::steady::SteadyRuntime;
 use crate::storage::MemoryStorage;
 use crate::transport::memory::{MemoryNetwork, MemoryOptions};
-use crate::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status, with_causes};
+use crate::{
+    Client, ClientOptions, Divergence, Options, Raft, Runtime, StateMachine, Status, with_causes,
+};
+
+/// A fault that the test has injected into the network may prevent a comparison.
+const COMPARISON_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A cluster in one process, with an in-memory network and in-memory disks.
 ///
@@ -38,8 +43,9 @@ use crate::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status,
 /// The clock of the nodes, the clients and the waits leaves out the time in which the process stands still, as on a
 /// busy machine or in a debugger. So such a stall causes neither a timeout nor an election.
 ///
-/// Once a node has [refused a snapshot](crate::guide::types#a-refused-snapshot), the next method that waits or
-/// returns a node panics, and so does the drop. Call [`Raft::snapshot`] in a test to check your state's types.
+/// Once a node has [refused a snapshot](crate::guide::types#a-refused-snapshot), or the responses or states of two
+/// nodes differ, the next method that waits or returns a node panics, and so does the drop. If all nodes run, the drop
+/// first waits until they have compared their last commands. Call [`Raft::snapshot`] in a test to check your state's types.
 pub struct TestCluster<M: StateMachine> {
     runtime: Arc<dyn Runtime>,
     network: MemoryNetwork,
@@ -68,7 +74,8 @@ impl<M: StateMachine> TestCluster<M> {
     }
 
     /// Does the same as [`TestCluster::start`], after `change` has adjusted the options of each node.
-    /// The id of the node is `options.core.id`. The election timeout is 300 ms unless it is changed.
+    /// The id of the node is `options.core.id`. The election timeout is 300 ms unless it is changed, and the nodes
+    /// compare their results after each command.
     ///
     /// # Panics
     /// `count` is 0, or a node does not start.
@@ -86,6 +93,7 @@ impl<M: StateMachine> TestCluster<M> {
             let mut options = Options::new(id);
             options.core.election_timeout = Duration::from_millis(300);
             options.core.heartbeat_interval = Duration::from_millis(50);
+            options.divergence_check_entries = 1;
             change(&mut options);
             options.core.id = id;
             let storage = Arc::new(MemoryStorage::new(Configuration::new(ids.clone(), [])));
@@ -124,7 +132,7 @@ impl<M: StateMachine> TestCluster<M> {
     #[must_use]
     #[track_caller]
     pub fn node(&self, id: NodeId) -> Raft<M> {
-        self.check_snapshots();
+        self.check_faults();
         let Some(raft) = self.existing(id).raft.clone() else { panic!("node {id} is stopped") };
         raft
     }
@@ -253,26 +261,45 @@ impl<M: StateMachine> TestCluster<M> {
         let mut result = None;
         holds_within(wait_max, || {
             result = check();
-            result.is_some() || self.refusal().is_some()
+            result.is_some() || self.fault().is_some()
         });
-        self.check_snapshots();
+        self.check_faults();
         let Some(result) = result else {
             panic!("waited {wait_max:?} in vain for {what}: {self:#?}")
         };
         result
     }
 
-    fn refusal(&self) -> Option<String> {
-        self.nodes.iter().find_map(|(id, node)| {
-            let refusal = node.raft.as_ref()?.status().snapshot_refusal?;
-            Some(format!("node {id} has refused a snapshot: {refusal}"))
+    fn statuses(&self) -> impl Iterator<Item = Status> {
+        self.nodes.values().filter_map(|node| Some(node.raft.as_ref()?.status()))
+    }
+
+    /// Describes a fault of the state machine that a node has found.
+    fn fault(&self) -> Option<String> {
+        self.statuses().find_map(|Status { id, snapshot_refusal, diverged, .. }| {
+            let refusal = snapshot_refusal.map(|it| format!("node {id} has refused a snapshot: {it}"));
+            refusal.or(diverged.map(|Divergence { peer, index }| {
+                format!(
+                    "the responses or states of nodes {id} and {peer} differ at or before entry {index}, so the state \
+                     machine is not deterministic; see docs/state-machine.md"
+                )
+            }))
         })
     }
 
+    /// Returns whether the nodes are about to compare the results of their last commands.
+    fn awaits_comparison(&self) -> bool {
+        let statuses = Vec::from_iter(self.statuses().filter(|status| status.running));
+        let commit = statuses.iter().map(|status| status.commit).max();
+        let is_whole = statuses.len() == self.nodes.len() && self.cut_off.is_empty();
+        is_whole
+            && statuses.iter().any(|it| it.responses_compared.is_some_and(|at| Some(at) < commit))
+    }
+
     #[track_caller]
-    fn check_snapshots(&self) {
-        if let Some(refusal) = self.refusal() {
-            panic!("{refusal}");
+    fn check_faults(&self) {
+        if let Some(fault) = self.fault() {
+            panic!("{fault}");
         }
     }
 
@@ -318,6 +345,9 @@ impl<M: StateMachine> fmt::Debug for TestCluster<M> {
 
 impl<M: StateMachine> Drop for TestCluster<M> {
     fn drop(&mut self) {
+        if !thread::panicking() {
+            holds_within(COMPARISON_WAIT_MAX, || !self.awaits_comparison());
+        }
         let running = || self.nodes.values().filter_map(|node| node.raft.as_ref());
         running().for_each(|raft| raft.erased().abort());
         // Do not wait during a panic: the wait could panic too, which would abort the process.

@@ -8,13 +8,13 @@ mod restores;
 mod run;
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use raft_core::{LogIndex, Term};
 
 use super::rules::holds_within;
-use crate::versions::{FIRST, read_in, while_in_force, write_in};
+use crate::versions::{FIRST, read_in, write_in};
 use crate::{Context, StateMachine, wire};
 
 /// How long the background threads of a closed database may still hold its lock.
@@ -117,7 +117,7 @@ impl<M: StateMachine> Check<'_, M> {
     fn create(&self, name: &str, version: u32) -> (M, Found) {
         let (mut machine, found) = self.open(name);
         for next in FIRST + 1..=version {
-            while_in_force(next, || machine.migrate(&context(0)));
+            machine.migrate(&context(0, next));
         }
         (machine, found)
     }
@@ -171,7 +171,7 @@ impl<M: StateMachine> Check<'_, M> {
         self.apply(&mut leader, 11, 20);
         let (_, frozen) = self.save(&mut leader, b"second");
         let view = leader.snapshot();
-        let digest = leader.digest(&context(20));
+        let digest = leader.digest(&context(20, M::version()));
         self.apply(&mut leader, 21, 30);
         self.save(&mut leader, b"third");
         let mut image = Vec::new();
@@ -197,7 +197,10 @@ impl<M: StateMachine> Check<'_, M> {
             saved.1 == frozen,
             "a restore must give exactly the state at the time of the snapshot"
         );
-        assert!(follower.digest(&context(20)) == digest, "a restore must give the same digest");
+        assert!(
+            follower.digest(&context(20, M::version())) == digest,
+            "a restore must give the same digest"
+        );
         assert!(self.restart(follower, "follower").1 == saved, "a saved restore must last");
     }
 
@@ -210,7 +213,7 @@ impl<M: StateMachine> Check<'_, M> {
             let command = wire::received_in(version, &(self.command)(index));
             let command = command.expect("the command can be sent");
             if M::since(&command) <= version {
-                while_in_force(version, || apply_at(&mut leader, index, command));
+                apply_in(version, &mut leader, index, command);
             }
         }
         let (_, saved) = self.save(&mut leader, b"leader");
@@ -240,13 +243,23 @@ impl<M: StateMachine> Check<'_, M> {
     }
 }
 
-fn context(index: u64) -> Context {
-    Context { index: LogIndex(index), term: Term(1), time: Duration::from_millis(index) }
+fn context(index: u64, version: u32) -> Context {
+    let time = Duration::from_millis(index);
+    Context { index: LogIndex(index), term: Term(1), time, version, date: Some(UNIX_EPOCH + time) }
 }
 
 fn apply_at<M: StateMachine>(machine: &mut M, index: u64, command: M::Command) -> M::Response {
-    machine.advance(&context(index));
-    machine.apply(&context(index), command)
+    apply_in(M::version(), machine, index, command)
+}
+
+fn apply_in<M: StateMachine>(
+    version: u32,
+    machine: &mut M,
+    index: u64,
+    command: M::Command,
+) -> M::Response {
+    machine.advance(&context(index, version));
+    machine.apply(&context(index, version), command)
 }
 
 fn is_damage(error: &io::Error) -> bool {

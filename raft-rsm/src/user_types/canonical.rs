@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //!
-//! - The form never changes, because nodes of different releases compare it, and baselines store its checksums.
+//! - The form never changes, because nodes of different releases compare it, and logs store its checksums.
 //! - A value without such a map or set has exactly postcard's bytes. The checksum under version 3 of the library
 //!   relies on this.
 
@@ -29,11 +29,28 @@ use super::containers::{is_hash_table, is_list, is_set};
 use super::encode::Append;
 use super::self_describing::{self, sorting_all_sets, sorting_hash_tables};
 
+/// The values of the parameter `FORM`.
+const CANONICAL: u8 = 0;
+const SORTED: u8 = 1;
+/// Like [`CANONICAL`], but a hash also replaces the first items of a long list.
+const FOLDED: u8 = 2;
+
+/// The items of a collection are replaced by their hash once they have this many bytes.
+const FOLD_BYTES: usize = 16 * 1024;
+
+/// Returns a hash of `state` that does not depend on the order within its maps and sets. It needs little memory.
+pub(super) fn hash_of<T: Serialize>(state: &T) -> Result<u32> {
+    let mut bytes = Vec::new();
+    Writer::<FOLDED> { bytes: &mut bytes, ignores_order: &Cell::new(false), type_name: "" }
+        .part(state)?;
+    Ok(crc32fast::hash(&bytes))
+}
+
 /// Appends the canonical form of `value`. Returns whether the form has ignored an order.
 #[inline]
 pub(super) fn append<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<bool> {
     let ignores_order = Cell::new(false);
-    Writer::<false> { bytes, ignores_order: &ignores_order, type_name: "" }.part(value)?;
+    Writer::<CANONICAL> { bytes, ignores_order: &ignores_order, type_name: "" }.part(value)?;
     Ok(ignores_order.get())
 }
 
@@ -41,23 +58,23 @@ pub(super) fn append<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<boo
 #[inline]
 pub(super) fn sorted<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    Writer::<true> { bytes: &mut bytes, ignores_order: &Cell::new(false), type_name: "" }
+    Writer::<SORTED> { bytes: &mut bytes, ignores_order: &Cell::new(false), type_name: "" }
         .part(value)?;
     Ok(bytes)
 }
 
-struct Writer<'a, const SORTS: bool> {
+struct Writer<'a, const FORM: u8> {
     bytes: &'a mut Vec<u8>,
     ignores_order: &'a Cell<bool>,
     /// The type whose `Serialize` has got this writer.
     type_name: &'static str,
 }
 
-impl<'a, const SORTS: bool> Writer<'a, SORTS> {
+impl<'a, const FORM: u8> Writer<'a, FORM> {
     #[inline]
     fn part<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<()> {
         let ignores_order = self.ignores_order;
-        part.serialize(Writer::<SORTS> {
+        part.serialize(Writer::<FORM> {
             bytes: self.bytes,
             ignores_order,
             type_name: type_name::<T>(),
@@ -81,31 +98,34 @@ impl<'a, const SORTS: bool> Writer<'a, SORTS> {
         len: Option<usize>,
         name: &str,
         is_unordered: impl FnOnce(&str) -> bool,
-    ) -> Result<Collection<'a, SORTS>> {
+    ) -> Result<Collection<'a, FORM>> {
         let len = len.ok_or(Error::SerializeSeqLengthUnknown)?;
         self.postcard().serialize_u64(len as u64)?;
-        let is_unordered = len > 1 && if SORTS { is_hash_table(name) } else { is_unordered(name) };
+        let is_unordered =
+            len > 1 && if FORM == SORTED { is_hash_table(name) } else { is_unordered(name) };
         let sum = is_unordered.then_some(0);
         let start = self.bytes.len();
-        Ok(Collection { start, sum, last: start..start, items: Vec::new(), writer: self })
+        Ok(Collection { start, sum, count: 0, last: start..start, items: Vec::new(), writer: self })
     }
 }
 
 /// A sequence or a map that has not ended yet.
-struct Collection<'a, const SORTS: bool> {
-    writer: Writer<'a, SORTS>,
+struct Collection<'a, const FORM: u8> {
+    writer: Writer<'a, FORM>,
     /// The offset of the first item.
     start: usize,
     /// The sum of the items' hashes. `None` if the items keep their order.
     sum: Option<u64>,
+    /// With [`FOLDED`], the number of items so far.
+    count: usize,
     /// The latest item, which `sum` lacks. The processor would stall if it read bytes right after writing them. At
     /// first the range is empty, and so has the hash 0.
     last: Range<usize>,
-    /// The items to sort, with offsets from `start`. With `SORTS`, they take the place of the sum.
+    /// The items to sort, with offsets from `start`. With [`SORTED`], they take the place of the sum.
     items: Vec<Range<usize>>,
 }
 
-impl<const SORTS: bool> Collection<'_, SORTS> {
+impl<const FORM: u8> Collection<'_, FORM> {
     /// Completes an item with `part`, which is the value of a map's entry or a whole element.
     #[inline]
     fn end_item<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<()> {
@@ -113,17 +133,38 @@ impl<const SORTS: bool> Collection<'_, SORTS> {
         if let Some(sum) = &mut self.sum {
             let item = self.last.end..self.writer.bytes.len();
             let previous = mem::replace(&mut self.last, item);
-            match SORTS {
+            match FORM == SORTED {
                 true => self.items.push(self.last.start - self.start..self.last.end - self.start),
                 false => *sum = sum.wrapping_add(hash(&self.writer.bytes[previous])),
+            }
+        }
+        if FORM == FOLDED {
+            self.count += 1;
+            let bytes = self.writer.bytes.len() - self.start;
+            // A `Vec<u8>` must have the hash of `Bytes`, because a program may replace one by the other.
+            if bytes >= FOLD_BYTES && bytes != self.count {
+                self.fold();
             }
         }
         Ok(())
     }
 
+    #[cold]
+    fn fold(&mut self) {
+        let bytes = &mut *self.writer.bytes;
+        let last = mem::replace(&mut self.last, self.start..self.start);
+        let of_items =
+            hash(&bytes[if self.sum.is_some() { last } else { self.start..bytes.len() }]);
+        bytes.truncate(self.start);
+        match &mut self.sum {
+            Some(sum) => *sum = sum.wrapping_add(of_items),
+            None => bytes.extend(of_items.to_le_bytes()),
+        }
+    }
+
     #[inline]
     fn finish(mut self) -> Result<()> {
-        if SORTS && self.sum.is_some() {
+        if FORM == SORTED && self.sum.is_some() {
             let unsorted = self.writer.bytes.split_off(self.start);
             self.items.sort_unstable_by_key(|item| &unsorted[item.clone()]);
             for item in self.items {
@@ -167,14 +208,14 @@ macro_rules! like_postcard {
     };
 }
 
-impl<'a, const SORTS: bool> Serializer for Writer<'a, SORTS> {
+impl<'a, const FORM: u8> Serializer for Writer<'a, FORM> {
     type Ok = ();
     type Error = Error;
-    type SerializeSeq = Collection<'a, SORTS>;
+    type SerializeSeq = Collection<'a, FORM>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
-    type SerializeMap = Collection<'a, SORTS>;
+    type SerializeMap = Collection<'a, FORM>;
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
@@ -219,7 +260,7 @@ impl<'a, const SORTS: bool> Serializer for Writer<'a, SORTS> {
         if name != self_describing::NAME {
             return self.part(value);
         }
-        if SORTS {
+        if FORM == SORTED {
             return sorting_hash_tables(|| self.part(value));
         }
         let (written, has_sorted_more) = sorting_all_sets(|| self.part(value));
@@ -239,7 +280,7 @@ impl<'a, const SORTS: bool> Serializer for Writer<'a, SORTS> {
     }
 
     #[inline]
-    fn serialize_seq(self, len: Option<usize>) -> Result<Collection<'a, SORTS>> {
+    fn serialize_seq(self, len: Option<usize>) -> Result<Collection<'a, FORM>> {
         let name = self.type_name;
         self.collection(len, name, |name| !is_list(name))
     }
@@ -248,9 +289,9 @@ impl<'a, const SORTS: bool> Serializer for Writer<'a, SORTS> {
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<()> {
         let mut items = items.into_iter();
         let mut collection = self.collection(exact_len(&items), type_name::<I>(), is_set)?;
-        match collection.sum {
-            None => items.try_for_each(|item| collection.writer.part(&item))?,
-            Some(_) => items.try_for_each(|item| collection.end_item(&item))?,
+        match collection.sum.is_none() && FORM != FOLDED {
+            true => items.try_for_each(|item| collection.writer.part(&item))?,
+            false => items.try_for_each(|item| collection.end_item(&item))?,
         }
         collection.finish()
     }
@@ -271,7 +312,7 @@ impl<'a, const SORTS: bool> Serializer for Writer<'a, SORTS> {
     }
 
     #[inline]
-    fn serialize_map(self, len: Option<usize>) -> Result<Collection<'a, SORTS>> {
+    fn serialize_map(self, len: Option<usize>) -> Result<Collection<'a, FORM>> {
         let name = self.type_name;
         self.collection(len, name, |_| true)
     }
@@ -307,7 +348,7 @@ impl<'a, const SORTS: bool> Serializer for Writer<'a, SORTS> {
 macro_rules! in_order {
     ($($trait:ident::$method:ident($($key:ty)?),)*) => {
         $(
-            impl<const SORTS: bool> ser::$trait for Writer<'_, SORTS> {
+            impl<const FORM: u8> ser::$trait for Writer<'_, FORM> {
                 type Ok = ();
                 type Error = Error;
 
@@ -333,7 +374,7 @@ in_order! {
     SerializeStructVariant::serialize_field(&'static str),
 }
 
-impl<const SORTS: bool> ser::SerializeSeq for Collection<'_, SORTS> {
+impl<const FORM: u8> ser::SerializeSeq for Collection<'_, FORM> {
     type Ok = ();
     type Error = Error;
 
@@ -348,7 +389,7 @@ impl<const SORTS: bool> ser::SerializeSeq for Collection<'_, SORTS> {
     }
 }
 
-impl<const SORTS: bool> SerializeMap for Collection<'_, SORTS> {
+impl<const FORM: u8> SerializeMap for Collection<'_, FORM> {
     type Ok = ();
     type Error = Error;
 

@@ -30,6 +30,20 @@ impl<T: Serialize> Compared for T {
     }
 }
 
+/// Returns the bytes by which the nodes compare a response. They do not depend on the order within maps and sets, and
+/// cannot be decoded.
+///
+/// # Errors
+/// The `Serialize` implementation of the value has failed.
+#[cfg(feature = "testing")]
+pub fn canonical_bytes<T: Serialize>(value: &T) -> Result<Vec<u8>, crate::CodecError> {
+    let write = |_| {
+        let mut bytes = Vec::new();
+        canonical::append(value, &mut bytes).map(|_| bytes)
+    };
+    crate::versions::write_in_lowest(write).0.map_err(crate::error::CodecError)
+}
+
 impl<T: Serialize> Encode for T {
     fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()> {
         let serialize = || postcard::serialize_with_flavor(self, Append(buffer));

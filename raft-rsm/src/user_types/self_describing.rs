@@ -63,7 +63,7 @@ const SOME: &[u8] = b"\xdaSOME";
 /// that is left out needs `default` unless it is an `Option`.
 ///
 /// serde_json's feature `arbitrary_precision` changes how a `Value` stores its numbers, so a build without it
-/// may stop as diverged. Any dependency can turn it on: check with `cargo tree -e features -i serde_json`.
+/// may be outvoted. Any dependency can turn it on: check with `cargo tree -e features -i serde_json`.
 ///
 /// # Mistakes that the library misses
 ///

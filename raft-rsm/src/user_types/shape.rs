@@ -16,7 +16,7 @@
 //! | [`moves`] | tells a moved field or variant from a renamed one |
 //! | [`compare`] | classifies the differences between two shapes |
 //! | [`exchange`] | the shapes that a client compares with those of a node |
-//! | [`images`] | records and checks the shapes of an image |
+//! | [`images`] | checks the shape of an image |
 //! | [`skipped`] | collects the keys that decoding skips within a `SelfDescribing` |
 //! | `text` | prints a shape, for the feature `testing` |
 
@@ -39,11 +39,12 @@ use serde::{Deserialize, Serialize};
 
 use self::compare::{Subject, compare};
 pub(crate) use self::exchange::{Exchange, MachineShapes, TypesDigest};
-use self::graph::Shape;
-pub(crate) use self::images::{StateShapes, while_reading, while_writing};
+use self::graph::{Kind, Shape};
+pub(crate) use self::images::{StateShapes, StateTypes, while_reading};
 use self::layout::{Form, Steps};
 pub(crate) use self::skipped::{DroppedFields, skipped_keys};
 use self::trace::Traceable;
+use crate::Quoted;
 
 /// The shape of a program's commands in each of its versions. The default is an unknown shape.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +61,28 @@ impl CommandShapes {
     /// Compares the forms of all versions that both programs have.
     pub(crate) fn changes_since(&self, stored: &CommandShapes) -> Changes {
         self.compare_with(stored, Subject::Commands)
+    }
+
+    /// Says how the names of the variants show that `other` has the commands of another service.
+    ///
+    /// An edit may rename a variant, even the only one. But two enums with several variants and no common name
+    /// belong to two programs.
+    pub(crate) fn foreign_to(&self, other: &CommandShapes) -> Option<String> {
+        let variants = |shapes: &CommandShapes| {
+            let node = shapes.shape.node(shapes.shape.root()?);
+            let names = node.parts.iter().flat_map(|part| part.names.iter().cloned());
+            (node.kind == Kind::Enum && node.parts.len() > 1).then(|| Vec::from_iter(names))
+        };
+        let (ours, theirs) = variants(self).zip(variants(other))?;
+        let (own, their) = ours.first().zip(theirs.first())?;
+        ours.iter().all(|name| !theirs.contains(name)).then(|| {
+            format!(
+                "the variants have no name in common, and {} would be read as {}, so this is probably another \
+                 service; if you have renamed all variants, keep one old name in `#[serde(alias)]`",
+                Quoted(own),
+                Quoted(their)
+            )
+        })
     }
 
     fn compare_with(&self, stored: &CommandShapes, subject: Subject) -> Changes {

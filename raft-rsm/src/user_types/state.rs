@@ -3,9 +3,11 @@
 mod flavors;
 mod pipe;
 
-use std::any::type_name;
+use std::any::{Any, type_name};
+use std::cell::RefCell;
 use std::error::Error;
 use std::io::{self, BufReader, Read, Write};
+use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -13,12 +15,14 @@ use serde::de::DeserializeOwned;
 use self::flavors::{Blocks, Reader, Writer};
 use self::pipe::read_while_writing;
 use super::budget::Budget;
+use super::canonical;
 use super::check::{RoundTrip, Unfit, check_with};
 use super::remedy::{STORED, UNCHECKED_IMAGE};
 use super::self_describing::keeping_order;
-use super::shape::images::{read_section, write_section};
+use super::shape::images::{StateShape, StateTypes, read_as, scoped};
 use super::shape::trace::Traceable;
 use crate::panics::catch;
+use crate::sync::lock;
 use crate::{SnapshotView, versions};
 
 /// Implements [`StateMachine::snapshot`](crate::StateMachine::snapshot): clones `state`, and returns a
@@ -32,6 +36,9 @@ use crate::{SnapshotView, versions};
 /// image while it writes it, which needs memory for one more copy of the state. If the image cannot be
 /// decoded, has leftover bytes or changes a variant, the node [refuses the snapshot][refused] and keeps its
 /// log. Wrap such a type in [`SelfDescribing`](crate::SelfDescribing).
+///
+/// If `snapshot` calls this function, the nodes also compare a hash of their states, and the image records its
+/// type. So `state` must be equal on all nodes, apart from the order within maps and sets.
 ///
 /// A field that is added in a later version of the state machine must be marked with [`Since`](crate::Since).
 ///
@@ -52,11 +59,108 @@ pub fn checked_snapshot_of<T>(state: &T) -> Box<dyn SnapshotView>
 where
     T: Serialize + DeserializeOwned + Clone + Send + 'static,
 {
-    let state = state.clone();
-    Box::new(move |image: &mut dyn Write| {
+    let view = CheckedView(Arc::new(Mutex::new(state.clone())));
+    CREATED.with_borrow_mut(|created| created.iter_mut().for_each(|it| it.push(view.clone())));
+    Box::new(view)
+}
+
+/// The view of [`checked_snapshot_of`].
+#[derive(Clone)]
+struct CheckedView(Arc<Mutex<dyn CheckedState>>);
+
+thread_local! {
+    /// Is set during [`CheckedParts::created_by`].
+    static CREATED: RefCell<Option<Vec<CheckedView>>> = const { RefCell::new(None) };
+}
+
+/// The views of [`checked_snapshot_of`] within a machine's view, which may compress them or join several.
+pub(crate) struct CheckedParts(Vec<CheckedView>);
+
+impl CheckedParts {
+    pub(crate) fn created_by<T>(snapshot: impl FnOnce() -> T) -> (T, CheckedParts) {
+        let (view, created) = scoped(&CREATED, Some(Vec::new()), snapshot);
+        (view, CheckedParts(created.unwrap_or_default()))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn are_small(&self) -> bool {
+        matches!(&self.0[..], [part] if lock(&part.0).is_small())
+    }
+
+    pub(crate) fn types_in(&self, view: &dyn SnapshotView) -> StateTypes {
+        let mut shapes = Vec::new();
+        for shape in self.0.iter().map(|part| lock(&part.0).shape()) {
+            if !shapes.contains(&shape) {
+                shapes.push(shape);
+            }
+        }
+        StateTypes { shapes, is_whole: <dyn Any>::is::<CheckedView>(view) }
+    }
+
+    /// Returns `None` without a part, or if a part has no hash. The order of the parts does not count.
+    pub(crate) fn hash(&self) -> Option<u32> {
+        let hashes = self.0.iter().map(|part| lock(&part.0).canonical_hash());
+        hashes.reduce(|sum, hash| Some(sum?.wrapping_add(hash?)))?
+    }
+}
+
+impl SnapshotView for CheckedView {
+    fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
+        lock(&self.0).write_checked(image)
+    }
+}
+
+/// Discards this many bytes, and then fails.
+struct Sample(usize);
+
+/// A state of this size is hashed and read back within milliseconds.
+const SMALL_BYTES: usize = 256 * 1024;
+
+impl Write for Sample {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = self.0.checked_sub(bytes.len()).ok_or(io::ErrorKind::WriteZero)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+trait CheckedState: Send {
+    fn shape(&self) -> StateShape;
+
+    fn is_small(&self) -> bool;
+
+    /// Returns `None` if a small state is unfit for a snapshot, because the corrected type will have other bytes.
+    fn canonical_hash(&self) -> Option<u32>;
+
+    fn write_checked(&self, image: &mut dyn Write) -> io::Result<()>;
+}
+
+impl<T: Serialize + DeserializeOwned + Send + 'static> CheckedState for T {
+    fn shape(&self) -> StateShape {
+        StateShape::of(Traceable::of::<T>())
+    }
+
+    fn is_small(&self) -> bool {
+        catch("`Serialize`", || write(self, &mut Sample(SMALL_BYTES)).is_ok()) == Ok(true)
+    }
+
+    fn canonical_hash(&self) -> Option<u32> {
+        if self.is_small() && self.write_checked(&mut io::sink()).is_err() {
+            return None;
+        }
+        catch("`Serialize`", || canonical::hash_of(self)).ok()?.ok()
+    }
+
+    fn write_checked(&self, image: &mut dyn Write) -> io::Result<()> {
         let version = versions::written();
         let trial = |probe| {
-            let tried = write_and_read(&state, &mut io::sink(), |image| {
+            let tried = write_and_read(self, &mut io::sink(), |image| {
                 let budget = Budget::for_read_back().with_probe(probe);
                 RoundTrip::new(version, read_back::<T>(image, &budget).ok(), budget)
             });
@@ -65,12 +169,10 @@ where
                     .map_or_else(|| Unfit::Failed(error.to_string()), |it| it.problem)
             })
         };
-        check_with(&state, &trial).map_err(refusal::<T>)?;
+        check_with(self, &trial).map_err(refusal::<T>)?;
         let read = |image: &mut dyn Read| read_back::<T>(image, &Budget::for_read_back()).map(drop);
-        write_section(Traceable::of::<T>(), image, &|image| {
-            write_and_read(&state, image, read)?.map_err(refusal::<T>)
-        })
-    })
+        write_and_read(self, image, read)?.map_err(refusal::<T>)
+    }
 }
 
 /// Implements [`StateMachine::restore`](crate::StateMachine::restore): replaces `state` with the state
@@ -87,9 +189,9 @@ where
 /// was added or removed within a collection, an option or an enum is noticed only if a value does not decode.
 pub fn restore_into<T: DeserializeOwned>(state: &mut T, image: &mut dyn Read) -> io::Result<()> {
     let mut decoded = Err(ContentError::Decoding(postcard::Error::DeserializeUnexpectedEnd));
-    let change = read_section(Traceable::of::<T>(), image, &mut |image| {
+    let change = read_as(Traceable::of::<T>(), &mut || {
         decoded = read(image, |postcard| T::deserialize(postcard))?;
-        Ok(decoded.is_ok())
+        Ok(())
     })?;
     *state = decoded.map_err(|error| error.for_restore(type_name::<T>(), change))?;
     Ok(())

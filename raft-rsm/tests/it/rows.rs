@@ -20,7 +20,13 @@ use serde::{Deserialize, Serialize};
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 type Store = RowStore<Map>;
 
-const CONTEXT: Context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+const CONTEXT: Context = Context {
+    index: LogIndex(1),
+    term: Term(1),
+    time: Duration::ZERO,
+    version: u32::MAX,
+    date: None,
+};
 const ALL: Query = Query::Range(Bound::Unbounded, Bound::Unbounded);
 
 static PAUSE: Barrier = Barrier::new(2);

@@ -314,7 +314,7 @@ pub(crate) async fn download(
         bar.set_length(all);
         bar.set_position(done);
     };
-    client.back_up(node, dir, progress).await.map_err(|error| {
+    client.back_up(node, dir, progress).await.or_else(even_if_outdated).map_err(|error| {
         let is_refused =
             matches!(error, BackupError::Node { source: ClientError::NotAdmitted { .. }, .. });
         match is_refused {
@@ -322,6 +322,11 @@ pub(crate) async fn download(
             false => Failure::caused(error),
         }
     })
+}
+
+/// The commands judge the age of a backup themselves, after they have stored it.
+pub(crate) fn even_if_outdated(error: BackupError) -> Result<Inspection, BackupError> {
+    if let BackupError::Outdated { backup, .. } = error { Ok(*backup) } else { Err(error) }
 }
 
 /// If `place` is a URL, returns its object store and a private temporary directory. The backup is

@@ -30,9 +30,6 @@ const CHECK_MORE: &str =
     "to test a state in memory, run `inspect --try-restore` with the service's own program";
 const CHECK_DATABASE: &str = "to test the database, restore a backup, and start a node on it";
 
-const NO_BASELINE: &str = "for the groups of hosts, the trial does not fail for a changed `apply`, or a changed state that \
-    still decodes; before an upgrade, compare the checksums of both programs: see docs/backups.md#compare-two-programs";
-
 #[derive(Debug, Args)]
 #[command(after_help = named("\
 The command verifies the checksums of the log and of the snapshot, and compares a backup with its list of files. It changes nothing. The node may be running. If a file \
@@ -231,7 +228,9 @@ pub(super) fn print_groups(
     if !states.is_empty() {
         print_line(&states)?;
     }
-    tell(&format!("note: {}", if is_trial { NO_BASELINE } else { CHECK_MORE }));
+    if !is_trial {
+        tell(&format!("note: {CHECK_MORE}"));
+    }
     Ok(())
 }
 

@@ -43,7 +43,7 @@ means only that a node has given its status. The exit code is 2 if none has.
 
 With --check, exit code 0 means that it is safe to stop one node: there is one leader, no joint configuration is in \
 force, and each voter exchanges packets with each other one, can serve, is not outvoted, and has applied all that was committed when the check began. \
-Otherwise the exit code is 1. A voter is outvoted if its responses differ from those of a majority, so the check also waits \
+Otherwise the exit code is 1. A voter is outvoted if its results differ from those of a majority, so the check also waits \
 up to 5 s until the voters have compared them. One or two voters pass under the same conditions, although such a cluster takes no commands \
 while a voter is stopped.")]
 pub(super) struct StatusArgs {

@@ -171,13 +171,11 @@ fn outvoted_node_stays_out_until_the_previous_program() {
         cluster.deploy(3, true, "");
         cluster.wait_until_safe();
         subtract();
-        cluster.supervise_until("a stop", |it| !it.nodes[2].errors.is_empty());
-        assert!(cluster.nodes[2].errors[0].contains("has diverged"));
         cluster.supervise_until("the finding", |it| {
             let (code, stderr) = it.check();
-            assert_ne!(code, 0);
-            code == 1 && stderr.contains("node 3 was outvoted")
+            code == 1 && stderr.contains("node 3 is outvoted")
         });
+        assert!(cluster.nodes[2].errors.is_empty());
     });
 }
 
@@ -212,10 +210,7 @@ fn accepts_one_change(mut cluster: Supervisor) {
     let option = format!(" --accept-change {}", rest.split(' ').next().unwrap());
     (1..=cluster.nodes.len()).for_each(|id| cluster.deploy(id, true, &option));
     cluster.wait_for_total(0);
-    cluster.supervise_until("the verdict", |it| {
-        let verdict = it.site.raftctl("status --check").run();
-        verdict.code == Some(0) && verdict.text().contains("node 1 does not compare them")
-    });
+    cluster.wait_until_safe();
 }
 
 #[test]
@@ -277,8 +272,8 @@ fn outvoted_replica_fails_the_check_of_hosts() {
         block_on(session.propose(&-1)).unwrap();
     }
     for is_strict in [true, false] {
-        hosts.node(3).logs(&["has diverged from the majority"]);
-        hosts.own("hosts --check").fails(1, "");
+        hosts.node(3).logs(&["this replica is outvoted"]);
+        wait_until("a check that fails", || hosts.own("hosts --check").run().code == Some(1));
         deploy(&mut hosts, 3, is_strict);
     }
     wait_until("a check that passes", || hosts.own("hosts --check").run().code == Some(0));

@@ -30,7 +30,6 @@ fn only_the_right_program_passes_the_trial_of_a_backup() {
     let trial = "inspect --data copy --try-restore --json";
     let tried = site.service(trial).json();
     assert_eq!(tried["checked"], json!(["bytes", "restore"]));
-    assert!(tried.to_string().contains("this data has no baseline"));
     site.raftctl(trial).fails(2, "the service's own program");
     let mut stateless = site.own_program("trials::stateless_main", trial);
     let failed = stateless.fails(2, "is committed but cannot be read").json();

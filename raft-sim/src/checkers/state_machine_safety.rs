@@ -15,7 +15,7 @@ use super::{Checker, View};
 use crate::event::{Digest, Event};
 use crate::expected_errors::{is_damage_of_rows, is_database_failure, is_refused_program};
 
-/// An [`Event::Fault`] of this kind means that a status has `outvoted` or `replay_differs_at`.
+/// An [`Event::Fault`] of this kind means that a status has `outvoted` or `diverged`.
 pub(crate) const SUSPECTED_CHANGE: &str = "suspected change";
 
 /// Compares the entries that the nodes apply, across restarts.
@@ -104,7 +104,7 @@ impl Checker for StateMachineSafety {
                 Ok(())
             }
             Event::Stopped { node, reason, was_asked: false }
-                if matches!(reason, StopReason::Diverged { .. })
+                if matches!(reason, StopReason::Contradicted { .. })
                     || is_damage_of_rows(&reason.to_string()) =>
             {
                 Err(format!("node {node} has stopped: {reason}"))
@@ -188,12 +188,11 @@ mod tests {
     }
 
     #[test]
-    fn state_machine_safety_reports_diverged_node() {
-        let index = LogIndex(20);
-        let agreed = Some(LogIndex(10));
-        let reason = StopReason::Diverged { index, agreed, own: 1, majority: 2 };
+    fn state_machine_safety_reports_contradicted_node() {
+        let reason =
+            StopReason::Contradicted { leader: node(2), first: LogIndex(10), last: LogIndex(20) };
         let stopped = Event::Stopped { node: node(1), reason, was_asked: false };
-        assert_caught(check(&[stopped]), "diverged from the majority between index 10 and 20");
+        assert_caught(check(&[stopped]), "node 1 has stopped");
     }
 
     #[test]

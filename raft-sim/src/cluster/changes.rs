@@ -32,7 +32,7 @@ impl Seen {
             last: status.last,
             log_bytes: status.log_bytes,
             transferring: status.transferring,
-            suspects_change: !status.outvoted.is_empty() || status.replay_differs_at.is_some(),
+            suspects_change: !status.outvoted.is_empty() || status.diverged.is_some(),
         }
     }
 
@@ -45,9 +45,9 @@ impl Seen {
             return;
         }
         if now.suspects_change && !before.suspects_change {
-            let Status { outvoted, replay_differs_at, .. } = status;
+            let Status { outvoted, diverged, .. } = status;
             let what = format!(
-                "node {node} reports the outvoted nodes {outvoted:?}, and a replay that differs at {replay_differs_at:?}"
+                "node {node} reports the outvoted nodes {outvoted:?}, and the difference {diverged:?}"
             );
             emit(Event::Fault { kind: SUSPECTED_CHANGE, what });
             emit(Event::FaultEnded { kind: SUSPECTED_CHANGE });
@@ -97,7 +97,12 @@ impl AnyCluster {
         let replica = Arc::clone(&life.ready.as_ref()?.replica);
         let mut status = replica.status();
         let has_lost_row = |id: &NodeId| nodes.get(id).is_some_and(|it| it.rot.has_lost_row);
-        status.outvoted.retain(|id| !self.founded_again().contains(id) && !has_lost_row(id));
+        if status.outvoted.contains(&id) && has_lost_row(&id) {
+            self.count("looks at nodes that the sum of rows has outvoted");
+        }
+        let may_differ = |id: &NodeId| self.founded_again().contains(id) || has_lost_row(id);
+        status.outvoted.retain(|id| !may_differ(id));
+        status.diverged.take_if(|it| may_differ(&id) || may_differ(&it.peer));
         let life = nodes.get_mut(&id)?.life.as_mut()?;
         let now = Seen::of(&status);
         let before = std::mem::replace(&mut life.seen, now);

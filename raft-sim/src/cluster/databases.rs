@@ -71,6 +71,10 @@ impl AnyCluster {
         }
     }
 
+    pub(crate) fn has_databases(&self) -> bool {
+        self.shared.databases.get().is_some()
+    }
+
     /// Puts the states of the nodes into rows. Call it before [`AnyCluster::draw_databases`].
     pub(crate) fn use_rows(&self, layout: RowLayout) {
         self.shared.rows.get_or_init(|| layout);

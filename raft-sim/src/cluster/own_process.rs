@@ -62,10 +62,8 @@ impl<M: StateMachine> Cluster<M> {
         let cluster = self.clone();
         async move {
             let replica = cluster.replica(id).ok_or(ProposeError::Stopped)?;
-            // If the command cannot be encoded, the checkers get the digest of an empty command.
-            // This does no harm, because the replica refuses a command that it cannot encode.
             let encoded = postcard::to_allocvec(&command).unwrap_or_default();
-            let kind = RequestKind::Propose(Digest::of(&encoded));
+            let kind = RequestKind::Propose(Digest::of_value(&command));
             let proposal = ReportedProposal::new(cluster.any, id, kind, encoded.len());
             proposal.end(replica.propose(command).await)
         }
@@ -96,7 +94,7 @@ impl<M: StateMachine> Cluster<M> {
     ) -> Result<M::Response, ProposeError> {
         let node = self.replica(id).ok_or(ProposeError::Stopped)?.forwarding().for_client(None);
         let encoded = raft_rsm::wire::encode_command(&command).unwrap_or_default();
-        let digest = Digest::of(&encoded);
+        let digest = Digest::of_value(&command);
         let known_as = |known| RequestKind::ProposeKnown { known, command: digest };
         let report = |kind| ReportedProposal::new(self.any.clone(), id, kind, encoded.len());
         match known {
@@ -123,7 +121,7 @@ impl<M: StateMachine> Cluster<M> {
         command: &N::Command,
     ) -> impl Future<Output = Result<N::Response, ClientError>> + Send + use<M, N> {
         let encoded = raft_rsm::wire::encode_command(command).unwrap_or_default();
-        let kind = RequestKind::Propose(Digest::of(&encoded));
+        let kind = RequestKind::Propose(Digest::of_value(command));
         let proposal = ReportedProposal::new(self.any.clone(), id, kind, encoded.len());
         let response = session.propose(command);
         async move { proposal.end_with(response.await, ClientError::may_take_effect) }

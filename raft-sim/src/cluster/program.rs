@@ -13,6 +13,7 @@ use super::attempt::Attempt;
 use super::start::DATA;
 use super::{AnyClient, AnyCluster, Cluster, Ready};
 use crate::disk::Disk;
+use crate::event::Digest;
 use crate::model::machine::{AnyMachine, create};
 use crate::registers::Registers;
 use crate::workload::Factory;
@@ -27,6 +28,9 @@ pub(crate) trait Program: Send + Sync {
 
     /// Returns whether `bytes` can be decoded as a query.
     fn is_query(&self, bytes: &[u8]) -> bool;
+
+    /// Returns the function that gives a serialized command the digest of its value.
+    fn command_digest(&self) -> fn(&[u8]) -> Digest;
 
     /// Creates a state machine in its initial state, outside of any node.
     fn machine(&self) -> Box<dyn AnyMachine>;
@@ -58,6 +62,10 @@ pub(crate) trait Program: Send + Sync {
 impl<M: StateMachine> Program for Factory<M> {
     fn version(&self) -> u32 {
         M::version()
+    }
+
+    fn command_digest(&self) -> fn(&[u8]) -> Digest {
+        Digest::of_command::<M>
     }
 
     fn is_built_in(&self) -> bool {

@@ -99,12 +99,10 @@ impl AnyCluster {
     }
 
     pub(super) fn is_stop_for_damage(&self, id: NodeId, reason: &StopReason) -> bool {
-        let has_lost_row = self.nodes().get(&id).is_some_and(|node| node.rot.has_lost_row);
-        let is_for_sum = has_lost_row && matches!(reason, StopReason::Diverged { .. });
-        if !self.has_damaged_rows(id) || !(is_for_sum || is_damage_of_rows(&reason.to_string())) {
+        if !self.has_damaged_rows(id) || !is_damage_of_rows(&reason.to_string()) {
             return false;
         }
-        self.count(if is_for_sum { "stops for the sum of rows" } else { "stops for damaged rows" });
+        self.count("stops for damaged rows");
         true
     }
 

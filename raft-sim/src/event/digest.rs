@@ -18,12 +18,18 @@ impl Digest {
         hash.digest()
     }
 
-    /// Returns the digest of a value's serialized bytes.
+    /// Returns [`Digest::of_value`] for a command that was serialized in any version.
+    pub(crate) fn of_command<M: raft_rsm::StateMachine>(bytes: &[u8]) -> Digest {
+        let read = |version| raft_rsm::testing::from_bytes_in::<M::Command>(version, bytes).ok();
+        (1..=M::version()).find_map(read).map_or(Digest::of(bytes), |it| Digest::of_value(&it))
+    }
+
+    /// Returns the digest of a value's serialized bytes. The order within maps and sets does not count.
     #[must_use]
     pub fn of_value<T: serde::Serialize>(value: &T) -> Digest {
         // The digest 0 stands for every value that cannot be serialized. This does no harm, because
         // such a value cannot be sent to a node either.
-        postcard::to_allocvec(value).map_or(Digest(0), |bytes| Digest::of(&bytes))
+        raft_rsm::testing::canonical_bytes(value).map_or(Digest(0), |bytes| Digest::of(&bytes))
     }
 }
 

@@ -26,8 +26,6 @@ pub(super) type State = (usize, u64);
 pub(super) struct Chain {
     pub(super) group: GroupId,
     pub(super) state: State,
-    /// The number of filler bytes in each snapshot, so that some groups have large images.
-    pub(super) padding_bytes: usize,
     pub(super) never_blocks: bool,
     pub(super) checks: Arc<Checks>,
     /// Returns whether the machine must panic at the current command, as an injected fault.
@@ -83,7 +81,9 @@ impl StateMachine for Chain {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::checked_snapshot_of(&(self.state, " ".repeat(self.padding_bytes)))
+        // A third of the snapshots are large.
+        let padding_bytes = if self.state.1.is_multiple_of(3) { 1500 } else { 0 };
+        raft_rsm::checked_snapshot_of(&(self.state, " ".repeat(padding_bytes)))
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

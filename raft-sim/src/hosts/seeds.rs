@@ -41,7 +41,7 @@ pub struct Setup {
     /// a run with few groups reach these limits.
     pub turns_max: usize,
     pub batch_delay_max: Duration,
-    pub(crate) divergence_check_entries: u64,
+    pub divergence_check_entries: u64,
     /// Whether the machines are slow while the clients work.
     pub(crate) has_slow_machines: bool,
     /// Whether the machines that get the clients' commands keep their states in rows.

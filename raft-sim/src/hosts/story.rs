@@ -61,8 +61,7 @@ pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
     })
 }
 
-/// Registers the state machines on a host. The size of the snapshots and the use of a database are drawn for
-/// each group, so all replicas of a group get the same choice.
+/// Registers the state machines on a host. The use of a database is drawn for each group, so all replicas of a group get the same choice.
 fn add_machine(
     options: HostOptions,
     world: &World,
@@ -83,12 +82,10 @@ fn add_machine(
         let trap = probe.trap();
         let mut random = random.fork(&group.to_string());
         let checks = Arc::clone(&checks);
-        let padding_bytes = *random.choose(&[0, 0, 1500]);
         let never_blocks = random.chance(0.5);
         let new = move || Chain {
             group,
             state: (0, 0),
-            padding_bytes,
             never_blocks,
             checks: Arc::clone(&checks),
             trap: Arc::clone(&trap),

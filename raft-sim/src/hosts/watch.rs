@@ -30,7 +30,8 @@ use crate::edited::Installation;
 use crate::event::{Crash, Digest, Event, Listener, ParcelId};
 use crate::executor::Executor;
 use crate::expected_errors::{
-    is_damage_of_rows, is_database_failure, is_database_full, is_planned_panic, is_version_too_old,
+    is_damage_of_rows, is_database_failure, is_database_full, is_planned_panic, is_refused_program,
+    is_version_too_old,
 };
 use crate::network::describe;
 use crate::observed::{AFTER_LONG_WORK, ObservedStorage, Observer, real_refusal};
@@ -312,7 +313,10 @@ impl Watch {
         before.changes(status, |event| {
             if let Event::Fault { kind: SUSPECTED_CHANGE, what } = &event
                 && id != EDITED
-                && (status.replay_differs_at.is_some() || !status.outvoted.iter().all(was_damaged))
+                && !(status.outvoted.iter().all(was_damaged)
+                    && status
+                        .diverged
+                        .is_none_or(|it| was_damaged(&status.id) || was_damaged(&it.peer)))
             {
                 self.violate(format!("group {id}: {what}"));
             }
@@ -464,20 +468,19 @@ impl Probe for HostProbe {
         let lacks_room =
             is_database_full(&text) && watch.statuses(id).get(&node).is_some_and(restores);
         lock(&watch.stopped_restores).extend(lacks_room.then_some(node));
-        let is_outvoted = id == EDITED
-            && matches!(reason, StopReason::Diverged { .. })
-            && watch.installation(node).lock().is_wrong;
-        if is_outvoted {
-            watch.count("stops of outvoted replicas");
+        let is_refused =
+            id == EDITED && is_refused_program(&text) && watch.installation(node).lock().is_wrong;
+        if is_refused {
+            watch.count("refused replays");
         }
-        let is_damaged = lock(&watch.damaged).get(&(id, node)) == Some(&true)
-            && (is_damage_of_rows(&text) || matches!(reason, StopReason::Diverged { .. }));
+        let is_damaged =
+            lock(&watch.damaged).get(&(id, node)) == Some(&true) && is_damage_of_rows(&text);
         if is_damaged {
             watch.count("stops for damaged rows");
         }
         let is_expected = was_asked
             || is_damaged
-            || is_outvoted
+            || is_refused
             || lacks_room
             || (is_of_disk && lock(&watch.failing).contains(&node))
             || is_version_too_old(&text, 1)

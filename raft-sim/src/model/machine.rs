@@ -7,13 +7,11 @@ mod replay;
 use std::fmt::{self, Debug};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use raft_rsm::raft_core::{LogIndex, Term};
 use raft_rsm::testing::to_bytes_in;
-use raft_rsm::testing::while_in_force;
-use raft_rsm::wire::encode_command;
 use raft_rsm::{CodecError, Context, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -26,10 +24,14 @@ use crate::event::Digest;
 use crate::history::History;
 use crate::observed::Told;
 
-/// The context that [`MachineModel`] passes with every command in [`Model::step`]. The linearizability
+/// Returns the context that [`MachineModel`] passes with every command in [`Model::step`]. The linearizability
 /// checker tries the commands in other orders than that of the log, so they have no real index, term and
 /// time.
-const CONTEXT: Context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+fn fixed_context<M: StateMachine>() -> Context {
+    let version = M::version();
+    let date = Some(UNIX_EPOCH);
+    Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO, version, date }
+}
 
 /// A command or a query, encoded with postcard as on the network.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -55,6 +57,19 @@ impl Request {
     /// The query cannot be encoded.
     pub fn query<M: StateMachine>(query: &M::Query) -> Result<Request, CodecError> {
         encode(query).map(Request::Query)
+    }
+
+    /// Compares two results of this request. The order within maps and sets does not count.
+    fn has_same_results<M: StateMachine>(&self, one: &[u8], other: &[u8]) -> bool {
+        let digest = |bytes| match self {
+            Request::Command(_) => {
+                postcard::from_bytes::<M::Response>(bytes).map(|it| Digest::of_value(&it))
+            }
+            Request::Query(_) => {
+                postcard::from_bytes::<M::Answer>(bytes).map(|it| Digest::of_value(&it))
+            }
+        };
+        one == other || digest(one).is_ok_and(|one| Ok(one) == digest(other))
     }
 
     fn decode<M: StateMachine>(&self) -> Result<Decoded<M>, postcard::Error> {
@@ -173,7 +188,7 @@ impl<M: StateMachine> MachineModel<M> {
         let mut machine = self.restored(state)?;
         match request.decode::<M>()? {
             Decoded::Command(command) => {
-                let response = machine.apply(&CONTEXT, command);
+                let response = machine.apply(&fixed_context::<M>(), command);
                 Ok((image(&mut machine)?, encode(&response)?))
             }
             Decoded::Query(query) => Ok((state.clone(), encode(&machine.query(query))?)),
@@ -187,14 +202,13 @@ impl<M: StateMachine> MachineModel<M> {
         let mut machine = (self.machine)();
         let mut other = (self.machine)();
         let mut in_force = 1;
-        for (version, entry) in log {
-            advance(&mut machine, &mut in_force, *version, &entry.context);
+        for (_, entry) in log {
+            advance(&mut machine, &mut in_force, &entry.context);
             if let Some((command, _)) = &entry.command {
                 let command_of_log = postcard::from_bytes(command)?;
-                let response =
-                    while_in_force(*version, || machine.apply(&entry.context, command_of_log));
-                let other = other.apply(&CONTEXT, postcard::from_bytes(command)?);
-                if encode(&response)? != encode(&other)? {
+                let response = machine.apply(&entry.context, command_of_log);
+                let other = other.apply(&fixed_context::<M>(), postcard::from_bytes(command)?);
+                if Digest::of_value(&response) != Digest::of_value(&other) {
                     return Ok(true);
                 }
             }
@@ -243,7 +257,7 @@ impl<M: StateMachine> Model for MachineModel<M> {
 
     fn step(&self, state: &Image, input: &Request, output: Option<&Bytes>) -> Option<Image> {
         let (after, answer) = self.carry_out(state, input).ok()?;
-        output.is_none_or(|output| *output == answer).then_some(after)
+        output.is_none_or(|output| input.has_same_results::<M>(output, &answer)).then_some(after)
     }
 
     fn may_change(&self, input: &Request, output: Option<&Bytes>) -> bool {
@@ -259,7 +273,7 @@ impl<M: StateMachine> Model for MachineModel<M> {
 
     fn command_digest(&self, input: &Request) -> Option<Digest> {
         match input.decode::<M>().ok()? {
-            Decoded::Command(command) => Some(Digest::of(&encode_command(&command).ok()?)),
+            Decoded::Command(command) => Some(Digest::of_value(&command)),
             Decoded::Query(_) => None,
         }
     }
@@ -330,14 +344,14 @@ pub(crate) fn create<M: StateMachine>(factory: &(impl Fn() -> M + ?Sized)) -> M 
     machine
 }
 
-/// Calls the methods that a node calls at the beginning of an entry. `version` is the state machine version
-/// in force from this entry on. `in_force` is the version that was in force before this entry.
-fn advance<M: StateMachine>(machine: &mut M, in_force: &mut u32, version: u32, context: &Context) {
-    for next in (*in_force..version).map(|before| before + 1) {
-        while_in_force(next, || machine.migrate(context));
+/// Calls the methods that a node calls at the beginning of an entry. `in_force` is the version of the state machine that
+/// was in force before this entry.
+fn advance<M: StateMachine>(machine: &mut M, in_force: &mut u32, context: &Context) {
+    for version in *in_force + 1..=context.version {
+        machine.migrate(&Context { version, ..*context });
     }
-    *in_force = version;
-    while_in_force(version, || machine.advance(context));
+    *in_force = context.version;
+    machine.advance(context);
 }
 
 fn image<M: StateMachine>(machine: &mut M) -> Result<Image, Failure> {

@@ -156,7 +156,7 @@ impl Nemesis {
     }
 
     /// Asks the leader to transfer its leadership.
-    pub(super) fn transfer(&self, to: Option<NodeId>) {
+    pub(crate) fn transfer(&self, to: Option<NodeId>) {
         let Some((leader, replica)) = self.leading() else { return };
         self.cluster.mark_transfer_requested(leader);
         let nemesis = self.clone();

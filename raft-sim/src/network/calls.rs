@@ -166,12 +166,17 @@ impl Drop for CallGuard {
 }
 
 impl Network {
+    pub(crate) fn identify_commands(&self, command_digest: fn(&[u8]) -> Digest) {
+        self.lock().command_digest = command_digest;
+    }
+
     /// If `request` is a round, reports each of its commands to the checkers as a call of its own.
     fn report_round(&self, client: u64, to: NodeId, request: &[u8]) -> Vec<CallGuard> {
         let report = |part| {
             let Request::ProposeKnown { known, command } = part else { return None };
             let call = self.local_call();
-            let kind = known_kind(known, command);
+            let command_digest = self.lock().command_digest;
+            let kind = known_kind(known, command_digest(command));
             let event = Event::Asked { call, client, to, kind, bytes: command.len() };
             self.emit(&self.lock(), self.now(), event);
             Some(CallGuard { network: self.clone(), id: call.0, outcome: CallOutcome::Maybe })
@@ -188,7 +193,7 @@ impl Network {
         if state.is_cleared {
             return id;
         }
-        let kind = request_kind(&request);
+        let kind = request_kind(&request, state.command_digest);
         // The checkers allow entries of this length, but a round is no entry.
         let bytes = if read_request(&request) == Some(Request::Round) { 0 } else { request.len() };
         self.emit(&state, now, Event::Asked { call: CallId(id), client, to, kind, bytes });
@@ -395,10 +400,12 @@ impl State {
     }
 }
 
-fn request_kind(request: &[u8]) -> RequestKind {
+fn request_kind(request: &[u8], command_digest: fn(&[u8]) -> Digest) -> RequestKind {
     match read_request(request) {
-        Some(Request::Propose(command)) => RequestKind::Propose(Digest::of(command)),
-        Some(Request::ProposeKnown { known, command }) => known_kind(known, command),
+        Some(Request::Propose(command)) => RequestKind::Propose(command_digest(command)),
+        Some(Request::ProposeKnown { known, command }) => {
+            known_kind(known, command_digest(command))
+        }
         Some(Request::Session) => RequestKind::Session,
         Some(Request::Query(_)) => {
             RequestKind::Query(read_consistency(request).unwrap_or_default())
@@ -409,14 +416,14 @@ fn request_kind(request: &[u8]) -> RequestKind {
     }
 }
 
-fn known_kind(known: Known<'_>, command: &[u8]) -> RequestKind {
+fn known_kind(known: Known<'_>, command: Digest) -> RequestKind {
     let known = match known {
         Known::InSession(session, sequence) => {
             Digest::of(&[session.0.to_le_bytes(), sequence.to_le_bytes()].concat())
         }
         Known::ByName(name) => Digest::of(name),
     };
-    RequestKind::ProposeKnown { known, command: Digest::of(command) }
+    RequestKind::ProposeKnown { known, command }
 }
 
 fn outcome(answer: Option<Outcome<'_>>) -> CallOutcome {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_rsm::raft_core::LogIndex;
@@ -15,7 +15,7 @@ use crate::event::Digest;
 #[derive(Clone, Debug)]
 #[doc(alias = "AppliedEntry")]
 pub struct Told<C> {
-    /// The entry's index, term and log time.
+    /// The entry's index, term, log time, version and date.
     pub context: Context,
     /// The virtual time at which the first state machine received the entry.
     pub at: Duration,
@@ -38,7 +38,6 @@ struct Inner {
     /// The entries with serialized commands, each with the version of the state machine that was in
     /// force.
     entries: BTreeMap<LogIndex, (u32, Told<Bytes>)>,
-    dates: BTreeMap<LogIndex, Option<SystemTime>>,
     difference: Option<String>,
     /// Counters of events at the state machines, such as "failed commits". The key is the counter's name in
     /// the report.
@@ -49,20 +48,10 @@ impl Ledger {
     /// Records that a state machine received the entry with this context.
     pub(super) fn advanced(&self, context: &Context, now: Duration) {
         let mut inner = self.lock();
-        let Inner { entries, dates, difference, .. } = &mut *inner;
-        let date = *dates.entry(context.index).or_insert(context.date());
-        if date != context.date() {
-            difference.get_or_insert_with(|| {
-                format!(
-                    "two state machines were given different dates for entry {}: {date:?} and {:?}",
-                    context.index,
-                    context.date()
-                )
-            });
-        }
+        let Inner { entries, difference, .. } = &mut *inner;
         let first = Told { context: *context, at: now, command: None };
-        let (version, entry) = entries.entry(context.index).or_insert((context.version(), first));
-        if entry.context != *context || *version != context.version() {
+        let (_, entry) = entries.entry(context.index).or_insert((context.version(), first));
+        if entry.context != *context {
             difference.get_or_insert_with(|| {
                 format!("two state machines were given different contexts for the same entry: {:?} and {context:?}", entry.context)
             });

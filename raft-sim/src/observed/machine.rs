@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raft_rsm::raft_core::{EntryId, LogIndex, Term};
-use raft_rsm::wire::encode_command;
 use raft_rsm::{
     Admission, Authorization, Context, ReadScope, Reader, Restorer, Rules, SnapshotView,
     StateMachine,
@@ -22,7 +21,6 @@ use super::refusals::unreadable_view;
 use super::rows::{RowLayout, Store};
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
-use crate::hash_table::in_fixed_order;
 use crate::model::machine::save;
 use crate::random::Random;
 
@@ -47,9 +45,8 @@ pub struct ObservedMachine<M> {
     effort: Effort,
     /// While this flag is set, the image of each snapshot is unreadable.
     refuses_snapshots: Arc<AtomicBool>,
-    /// The `Rules` under which the inner machine runs. They are those that apply outside of a node, where
-    /// [`Context::date`] depends only on the log time. So the inner machine sees the same date as the model
-    /// that checks its answers. The ledger still compares the dates that the nodes really pass.
+    /// The `Rules` under which the inner machine runs. They are those that apply outside of a node, and so to the model
+    /// that checks its answers.
     rules: Rules,
     /// Whether the program's migrations differ from those of the correct program, and fail their trial.
     has_faulty_migration: bool,
@@ -306,8 +303,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
             Some(cost) => cost.min(costs.stated_max),
             None => costs.replay.filter(|_| is_replay).unwrap_or(costs.command),
         });
-        // The digest covers the command in the encoding that the client has sent.
-        let digest = Digest::of(&encode_command(&command).unwrap_or_default());
+        let digest = self.rules.apply_to(|| Digest::of_value(&command));
         let ledger = &self.observer.ledger;
         if is_inline(&self.observer.executor) {
             let stalls = self.stalls.as_mut().is_some_and(|it| it.chance(STALL_PROBABILITY));
@@ -328,7 +324,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
             folder.uncommitted = folder.uncommitted.saturating_add(1);
         }
         self.trial = self.trial.map(|(term, _)| (term, true));
-        let answered = in_fixed_order(|| Digest::of_value(&response));
+        let answered = self.rules.apply_to(|| Digest::of_value(&response));
         if let Some(encoded) = encoded {
             ledger.applied(context, encoded, answered);
         }

@@ -1,6 +1,7 @@
 //! Refused snapshots. The simulator injects some as a fault, and any other one fails the run.
 
 use std::any::type_name;
+use std::io::Write;
 
 use raft_rsm::{SnapshotView, Status};
 use serde::de::Error;
@@ -20,7 +21,8 @@ impl<'de> Deserialize<'de> for Unreadable {
 }
 
 pub(super) fn unreadable_view() -> Box<dyn SnapshotView> {
-    raft_rsm::checked_snapshot_of(&Unreadable(0))
+    // The node must not take this value for the state when it compares states.
+    Box::new(|image: &mut dyn Write| raft_rsm::checked_snapshot_of(&Unreadable(0)).write_to(image))
 }
 
 /// Describes the node's refusal, unless it was injected.

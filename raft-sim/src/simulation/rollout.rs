@@ -4,9 +4,8 @@
 //! *rollout* is a separate run with the machine [`Edited`]. It takes its settings and faults from the seed's plan.
 //! It appears in the trace with the prefix `rollout:`, but not in the timeline.
 //!
-//! An outvoted node must not answer a query, lead, take a snapshot or send a checksum, after any restart. Nor may a
-//! node whose replay differs answer, store its state or send a checksum. The previous program must bring each node
-//! back, unless that node had stored its wrong state before it was outvoted.
+//! An outvoted node must not answer a query or send a snapshot, after any restart. Nor may a node whose replay
+//! differs. The previous program must bring each node back, unless an outvoted node has stored its wrong state.
 //!
 //! - `checker.rs`: what a node with a wrong state must not do.
 //! - `clients.rs`: clients with other types, and repetitions in another order.
@@ -23,7 +22,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join3, select};
-use raft_rsm::{Client, ClientOptions, Consistency, NodeId, Options, Status};
+use raft_rsm::{Client, ClientOptions, Consistency, NodeId, Options, Role, Status};
 
 use self::checker::{CHANGED_MACHINES, Guard, Phase};
 use self::unfinished::VALUE_EXPIRES;
@@ -34,7 +33,7 @@ use crate::checkers::{
     LogMatching,
 };
 use crate::cluster::{AnyCluster, Cluster};
-use crate::edited::{Command, Edited, Installation};
+use crate::edited::{Command, Edited, Effect, Installation};
 use crate::event::{Crash, Event};
 use crate::faults::{Fault, Faults, Planned};
 use crate::nemesis::Nemesis;
@@ -50,8 +49,8 @@ const SHARE: f64 = 0.4;
 /// How long the faults last, both before and during the change.
 pub(super) const FAULTS_LAST: Duration = Duration::from_secs(6);
 
-/// After this time without commands, each member has stored a confirmed checksum of the last command.
-const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
+/// After this time without commands, each member has stored the record of the last comparison.
+const RECORDED_WITHIN: Duration = Duration::from_secs(3);
 
 /// The time within which a cluster without faults must outvote a node, or take it back.
 const REACTS_WITHIN: Duration = Duration::from_secs(30);
@@ -143,16 +142,19 @@ impl Rollout {
             .map(|trace| -> TraceTo { Arc::new(move |line| trace(&format!("rollout: {line}"))) });
         let run = Run::new(&plan, checkers, program(Installation::default()), trace, None);
         let cluster = run.cluster.clone();
-        // With the default interval, no comparison stops a node, and only the status shows a difference.
-        let has_default_interval = self.kind == Kind::Unfinished && self.random.chance(0.5);
+        let has_default_interval = self.random.chance(0.5);
         for id in cluster.ids() {
             cluster.set_program(id, program(guard.installation(id)));
+            // An old version of the library compares nothing.
+            cluster.set_up(id, |setup| setup.options.version_max = u32::MAX);
             if has_default_interval {
                 let default = Options::new(id).divergence_check_entries;
                 cluster.set_up(id, |setup| setup.options.divergence_check_entries = default);
             }
         }
         cluster.draw_databases();
+        let effect = self.draw_effect(cluster.has_databases());
+        cluster.ids().into_iter().for_each(|id| guard.installation(id).lock().effect = effect);
         cluster.draw_own_storages();
         cluster.draw_priorities();
         let nemesis = run.nemesis(&plan);
@@ -168,6 +170,13 @@ impl Rollout {
         let story = story.run(plan.faults.clone(), later, Arc::clone(&run.recorder));
         run.drive(story.boxed(), OVERTIME_MAX + pause, &|| "a command gets no answer".to_owned());
         run.end(&plan, None, BTreeMap::new())
+    }
+
+    /// The nodes cannot hash a database. An operator accepts only a change of responses.
+    fn draw_effect(&mut self, has_databases: bool) -> Effect {
+        let effects = [Effect::ResponseAndState, Effect::Digest, Effect::State];
+        let effect = *self.random.choose(&effects[..if has_databases { 2 } else { 3 }]);
+        if self.kind == Kind::Accepted { Effect::Response } else { effect }
     }
 }
 
@@ -225,15 +234,15 @@ impl Story {
             (full, Kind::Outvoted) if 2 * (full - 1) <= voter_count => Kind::ReplayOfAll,
             (_, kind) => kind,
         };
-        faults.retain_mut(|planned| fit_to_promise(&mut planned.fault, kind));
+        faults.retain(|planned| keeps_records(&planned.fault));
         let changed = match kind {
             Kind::Unfinished => {
                 return self.take_back_unfinished(&voters, voter_count, &members, &faults).await;
             }
             Kind::Accepted => return self.accept_change(&voters, &members, &faults).await,
             Kind::Outvoted => self.outvote(one, &members).await?,
-            Kind::ReplayOfOne => self.change_after_command(&[one]).await,
-            Kind::ReplayOfAll => self.change_after_command(&members).await,
+            Kind::ReplayOfOne => self.change_after_command(&[one], &voters).await?,
+            Kind::ReplayOfAll => self.change_after_command(&members, &voters).await?,
         };
         if changed.is_empty() {
             return Ok(());
@@ -243,7 +252,7 @@ impl Story {
         let end = self.cluster.now() + FAULTS_LAST;
         let faults = self.nemesis.schedule(&faults, end);
         join3(faults, self.work_until(end), self.supervise(&changed, end)).await;
-        self.return_to_previous(&changed, &members).await
+        self.return_to_previous(&changed, &members, kind == Kind::Outvoted).await
     }
 
     /// `status --check` waits for this, so it must happen in each healthy cluster.
@@ -256,64 +265,67 @@ impl Story {
             .await
     }
 
-    /// Stops the nodes, and returns those that get the changed program.
-    async fn change_after_command(&mut self, nodes: &[NodeId]) -> Vec<NodeId> {
+    /// Stops the nodes, and gives them the changed program.
+    async fn change_after_command(
+        &mut self,
+        nodes: &[NodeId],
+        voters: &[NodeId],
+    ) -> Result<Vec<NodeId>, String> {
         let cluster = &self.cluster;
         self.propose(Command::Affected).await;
         for _ in 0..*self.rollout.random.choose(&[0, 0, 3, 20]) {
             self.propose(Command::Plain).await;
         }
         catch_up(cluster).await;
-        cluster.sleep(CONFIRMED_WITHIN).await;
-        let mut changed = Vec::new();
-        let crash = *self.rollout.random.choose(&[Crash::Killed, Crash::Killed, Crash::PowerLost]);
+        self.voters_compare(voters).await?;
+        cluster.sleep(RECORDED_WITHIN).await;
+        catch_up(cluster).await;
+        let crash = *self.rollout.random.choose(&[Crash::Killed, Crash::PowerLost]);
         for id in nodes.iter().copied() {
-            let baseline = || cluster.disk(id).read_file(Path::new(BASELINE));
-            let before = baseline();
             cluster.crash(id, crash);
-            if baseline() == before {
-                self.guard.installation(id).lock().is_changed = true;
-                changed.push(id);
-            } else {
-                self.guard.count("baselines that a power loss has changed");
-                cluster.start(id);
+            self.guard.installation(id).lock().is_changed = true;
+            if self.rollout.random.chance(0.5) {
+                let _ = cluster.disk(id).mount().remove(Path::new(BASELINE));
             }
         }
         self.guard.enter(Phase::Replay);
-        changed
+        Ok(nodes.to_vec())
     }
 
-    /// Lets the changed program run on `id` until the node stops. Returns that node, unless it was spared.
-    async fn outvote(&self, id: NodeId, members: &[NodeId]) -> Result<Vec<NodeId>, String> {
-        let Story { cluster, guard, .. } = self;
-        let is_wrong = |id: NodeId| guard.installation(id).lock().is_wrong;
+    /// Lets the changed program run on `id` until the node is outvoted. Returns that node, unless it was spared.
+    async fn outvote(&mut self, id: NodeId, members: &[NodeId]) -> Result<Vec<NodeId>, String> {
+        let takes_lead = self.rollout.random.chance(0.5);
+        let Story { cluster, guard, .. } = &*self;
         cluster.stop(id).await;
         cluster.crash(id, Crash::Killed);
         guard.installation(id).lock().is_changed = true;
         guard.enter(Phase::Unnoticed);
+        (self.rollout.plant)(cluster, id);
         cluster.start(id);
         self.propose(Command::Plain).await;
         catch_up(cluster).await;
+        if takes_lead {
+            self.nemesis.transfer(Some(id));
+            cluster.sleep(RECORDED_WITHIN).await;
+        }
+        if cluster.status(id).is_some_and(|it| it.role == Role::Leader) {
+            guard.count("changed leaders");
+        }
         self.propose(Command::Affected).await;
         catch_up(cluster).await;
-        let end = cluster.now() + REACTS_WITHIN;
-        loop {
-            // Before the next comparison, a snapshot can replace the wrong state, or carry it to another node.
-            if !is_wrong(id) || members.iter().any(|other| *other != id && is_wrong(*other)) {
-                guard.count("wrong states that a snapshot has replaced or spread");
-                return Ok(Vec::new());
-            }
-            if cluster.life(id).is_none() {
-                break;
-            }
-            if cluster.now() > end {
-                return Err(format!("node {id} has diverged, and keeps running"));
-            }
-            self.work_until(cluster.now() + PAUSE).await;
+        // Before the next comparison, a snapshot can replace the wrong state, or carry it to another node.
+        let is_spared = || !guard.installation(id).lock().is_wrong || guard.has_spread();
+        let lists = |at: &NodeId| cluster.status(*at).is_some_and(|it| it.outvoted == [id]);
+        let problem = format!("a status does not list only node {id} as outvoted");
+        self.until(&problem, || (is_spared() || members.iter().all(lists)).then_some(())).await?;
+        self.propose(Command::Plain).await;
+        cluster.sleep(RECORDED_WITHIN).await;
+        if is_spared() {
+            guard.count("wrong states that a snapshot has replaced or spread");
+            return Ok(Vec::new());
         }
-        let lists = |other: &&NodeId| cluster.status(**other).is_some_and(|it| it.outvoted == [id]);
-        self.until("no status lists the outvoted node", || members.iter().find(lists)).await?;
-        guard.enter(Phase::Outvoted { commits: cluster.has_database_commits() });
+        guard.count("outvoted nodes");
+        guard.enter(Phase::Outvoted);
         Ok(vec![id])
     }
 
@@ -328,37 +340,35 @@ impl Story {
         }
     }
 
+    /// If a node `may_keep` its wrong state, as an outvoted one that has taken a snapshot, it must stay outvoted.
     async fn return_to_previous(
         &self,
         changed: &[NodeId],
         members: &[NodeId],
+        may_keep: bool,
     ) -> Result<(), String> {
         let Story { cluster, guard, .. } = self;
         for id in changed {
             cluster.crash(*id, Crash::Killed);
-            guard.installation(*id).lock().is_changed = false;
+            guard.installation(*id).lock().go_back();
         }
         self.heal().await;
-        // A node that has stored its wrong state before it was outvoted may need an empty disk.
-        let is_intact = |id: &NodeId| guard.installation(*id).lock().wrong_images == 0;
+        let keeps = |id: &NodeId| may_keep && guard.installation(*id).lock().is_wrong;
         let commit = members.iter().filter_map(|id| Some(cluster.status(*id)?.commit)).max();
-        let is_back = |status: &Status| {
-            Some(status.applied) >= commit
-                && !status.outvoted.iter().any(is_intact)
-                && status.replay_differs_at.is_none()
-        };
-        for id in members.iter().copied().filter(is_intact) {
+        let is_back =
+            |status: &Status| Some(status.applied) >= commit && status.outvoted.iter().all(keeps);
+        for id in members.iter().copied() {
             let problem = format!("with the previous program, node {id} lags or reports a change");
             self.until(&problem, || cluster.status(id).filter(is_back)).await?;
             let answer = self.client.query_at(id, &()).await;
-            if answer != Ok(false) {
+            if answer != Ok(false) && !keeps(&id) {
                 return Err(format!("with the previous program, node {id} answers {answer:?}"));
             }
         }
         self.propose(Command::Plain).await;
-        guard.count(match changed.iter().all(is_intact) {
-            true => "returns to the previous machine",
-            false => "outvoted nodes with a wrong state on disk",
+        guard.count(match changed.iter().any(keeps) {
+            false => "returns to the previous machine",
+            true => "outvoted nodes with a wrong state on disk",
         });
         Ok(())
     }
@@ -402,14 +412,9 @@ impl Story {
     }
 }
 
-/// Returns whether `fault` may happen while the changed program runs. A node that loses its baseline, or cannot read
-/// it, makes no check. The checksums in that file are not synced, so a power loss becomes a kill for a replay.
-fn fit_to_promise(fault: &mut Fault, kind: Kind) -> bool {
-    if let Fault::Crash { crash, .. } | Fault::CrashAll { crash, .. } = fault
-        && matches!(kind, Kind::ReplayOfOne | Kind::ReplayOfAll)
-    {
-        *crash = Crash::Killed;
-    }
+/// Returns whether `fault` may happen while the changed program runs. A node that has lost its log learns of its
+/// difference only when it has caught up.
+fn keeps_records(fault: &Fault) -> bool {
     // After a change of members, the cluster might need the outvoted node for its majority.
     !matches!(fault, Fault::WipedDisk { .. } | Fault::FailingDisk { .. } | Fault::Membership { .. })
 }

@@ -249,10 +249,10 @@ impl Subscribers {
         let mut log = self.cluster.log().into_iter().peekable();
         let mut in_force = 1;
         let mut apply_up_to = |copy: &mut dyn AnyMachine, index| -> Result<u32, String> {
-            while let Some((version, told)) = log.next_if(|(_, told)| told.context.index <= index) {
-                copy.begin_entry(&mut in_force, version, &told.context);
+            while let Some((_, told)) = log.next_if(|(_, told)| told.context.index <= index) {
+                copy.begin_entry(&mut in_force, &told.context);
                 if let Some((command, _)) = &told.command {
-                    copy.apply_in(version, &told.context, command);
+                    copy.respond(&told.context, command);
                 }
                 for (number, wakeups) in wakeups.iter_mut().enumerate() {
                     let Err(problem) = wakeups.check(copy, told.context.index) else { continue };

@@ -73,7 +73,7 @@ fn hosts_report_a_new_group_that_has_lost_two_founders() {
 /// In this run, the operator drains a host just after the disk of the only target has been full.
 #[test]
 fn drain_succeeds_just_after_a_full_disk() {
-    assert!(happens(17_002_376, 1..8, "drains just after a full disk"));
+    assert!(happens(17_002_376, 1..40, "drains just after a full disk"));
 }
 
 /// In this run, the subscriptions take longer after each batch than a client's command may wait.

@@ -44,7 +44,6 @@ mod timeline;
 mod types;
 mod versions;
 
-use std::ops::Range;
 use std::time::Duration;
 
 use raft_rsm::StateMachine;
@@ -115,18 +114,6 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
             println!("{violated}");
             assert_eq!(violated.violation.checker, *checker);
         }
-    }
-
-    /// Returns whether a node stops on its own in one of these runs, which have no checkers.
-    pub(crate) fn has_stop(&self, mut seeds: Range<u64>) -> bool {
-        let stops = |seed| {
-            let simulation = Simulation::new(seed).bounds(self.bounds.clone()).watched_by(&[]);
-            let simulation = simulation.machine(self.machine).workload((self.workload)());
-            let report =
-                simulation.run_with(&self.plant).unwrap_or_else(|failure| panic!("{failure}"));
-            report.counts.stops
-        };
-        seeds.any(|seed| stops(seed) > 0)
     }
 
     fn run(&self, seed: u64, watched_by: Option<&str>) -> Result<(), Violated> {

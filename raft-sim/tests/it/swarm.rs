@@ -171,7 +171,7 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
         "failed scans of rows",
         "stops for damaged rows",
         "engines that are whole again",
-        "stops of outvoted nodes",
+        "outvoted nodes",
         "refused replays",
         "returns to the previous machine",
         "ordered sessions at a node",
@@ -188,7 +188,8 @@ fn swarm_of_seeds_0_to_399_has_no_violation() {
     }
     let of_engines = counts.workload.keys().filter(|kind| kind.starts_with("engines that"));
     assert_eq!(of_engines.count(), 9, "{:?}", counts.workload);
-    for kind in ["images that damage has ended", "stops for the sum of rows"] {
+    for kind in ["images that damage has ended", "looks at nodes that the sum of rows has outvoted"]
+    {
         assert!(counts.workload.contains_key(kind), "{kind}");
     }
     let inline = counts.workload["commands applied inline"];

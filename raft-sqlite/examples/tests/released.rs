@@ -180,5 +180,5 @@ fn exchange_programs(site: &mut ProcessCluster, other_options: &str) {
         }
     }
     assert_eq!(stock(site), i64::from(STOCK) - i64::try_from(shipped).unwrap());
-    wait_for_library(site, 4);
+    wait_for_library(site, 5);
 }

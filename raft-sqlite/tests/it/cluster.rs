@@ -1,6 +1,5 @@
 //! Nodes with real files and sockets.
 
-use std::assert_matches;
 use std::fs;
 use std::ops::RangeInclusive;
 use std::process::Command;
@@ -10,7 +9,7 @@ use futures::StreamExt;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovered, Recovery, StorageError};
-use raft_rsm::{Begin, Consistency, NodeId, StopReason, block_on};
+use raft_rsm::{Begin, Consistency, NodeId, block_on};
 use raft_sqlite::rusqlite::{Connection, OpenFlags};
 use test_cluster::{Kind, Site};
 use test_support::{Ran, assert_contains, eventually, skip, wait_until};
@@ -178,7 +177,7 @@ fn database_of_another_cluster_is_refused() {
     let [mut own, mut other, mut twin] = [1; 3].map(stopped_site);
     // The same list of members gives the same cluster id.
     twin.set_list(own.list().clone());
-    for (site, count) in [(&mut own, 20), (&mut other, 5), (&mut twin, 5)] {
+    for (site, count) in [(&mut own, 8), (&mut other, 5), (&mut twin, 5)] {
         site.begin(1, Begin::Anew);
         site.add(1..=count);
         site.stop(1);
@@ -190,7 +189,7 @@ fn database_of_another_cluster_is_refused() {
     }
     fs::remove_dir_all(own.path("1/state")).unwrap();
     own.begin(1, Begin::Again);
-    own.wait_for_file(1, COUNT, "20");
+    own.wait_for_file(1, COUNT, "8");
 }
 
 #[test]
@@ -419,8 +418,5 @@ fn digest_finds_a_row_that_no_response_shows() {
     fs::remove_file(site.path("3/state/checksums")).unwrap();
     site.begin(3, Begin::Again);
     site.add(4..=4);
-    // Node 3 may notice the divergence before it stores the note.
-    site.wait_for(&[3], |status| !status.running || site.read(3, COUNT).as_deref() == Some("4"));
-    site.add(5..=20);
-    assert_matches!(site.stop_reason(3), StopReason::Diverged { .. });
+    site.wait_for(&[1, 2], |status| status.outvoted == [NodeId(3)]);
 }

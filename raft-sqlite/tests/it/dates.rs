@@ -1,7 +1,7 @@
 //! The date in commands and in migrations.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::testing::TestCluster;
@@ -10,7 +10,7 @@ use raft_sqlite::Sqlite;
 use test_cluster::patient_client;
 
 use crate::sql::migrations;
-use crate::{Machine, apply, before_version_2};
+use crate::{Machine, apply, before_version_2, context};
 
 #[test]
 fn each_form_of_the_present_gives_the_date_of_the_entry() {
@@ -56,12 +56,7 @@ migrations!(Seeded: "CREATE TABLE events (at DEFAULT CURRENT_TIMESTAMP); INSERT 
 #[test]
 fn first_migration_waits_for_the_date() {
     let mut machine = Sqlite::<Seeded>::default();
-    let context = raft_rsm::Context {
-        index: raft_rsm::LogIndex(1),
-        term: raft_rsm::Term(1),
-        time: Duration::ZERO,
-    };
-    let mut select = || machine.apply(&context, "SELECT at FROM events".to_owned());
+    let mut select = || machine.apply(&context(), "SELECT at FROM events".to_owned());
     assert!(before_version_2(&mut select).unwrap_err().message.contains("needs the date"));
     assert_eq!(select().unwrap(), "2025-01-01 00:00:00");
 }

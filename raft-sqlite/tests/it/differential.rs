@@ -12,8 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use std::{fs, thread};
 
-use raft_rsm::testing::while_in_force;
-use raft_rsm::{Context, Database, LogIndex, StateMachine, Term};
+use raft_rsm::{Context, Database, LogIndex, StateMachine};
 use raft_sim::Random;
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
@@ -231,7 +230,7 @@ fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut 
     let mut version = 1;
     for index in 1..=COMMANDS {
         let context =
-            Context { index: LogIndex(index), term: Term(1), time: Duration::from_secs(index) };
+            Context { index: LogIndex(index), ..crate::context_at(Duration::from_secs(index)) };
         if random.chance(0.08) && version < Sqlite::<Programs>::version() {
             let next = version + 1;
             let mut generated = plain.sound_part(next, generator.migration());
@@ -241,7 +240,7 @@ fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut 
             history.push(format!("the migration to version {next}: {generated}"));
             GENERATED.set(generated.clone());
             let leader = &mut replicas[random.index(3)].machine;
-            let trial = while_in_force(next, || leader.try_migrations(&context, false));
+            let trial = leader.try_migrations(&Context { version: next, ..context }, false);
             let is_refused =
                 trial.as_ref().is_err_and(|it| it.contains("a trigger on a shadow table"));
             assert_eq!(
@@ -256,7 +255,7 @@ fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut 
                 plain.migrate(next, &generated);
                 replicas
                     .iter_mut()
-                    .for_each(|it| while_in_force(next, || it.machine.migrate(&context)));
+                    .for_each(|it| it.machine.migrate(&Context { version: next, ..context }));
             }
             GENERATED.take();
         }
@@ -314,7 +313,7 @@ fn shortest_failure(seed: u64) -> String {
 #[test]
 fn interrupted_query_of_a_changed_rtree_stops_no_machine() {
     let mut machine = Sqlite::<Programs>::default();
-    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+    let context = crate::context();
     let changes = [
         "CREATE VIRTUAL TABLE w USING rtree (a, b, c)",
         "INSERT INTO w VALUES (1, 2, 3), (4, 5, 6)",
@@ -329,7 +328,7 @@ fn interrupted_query_of_a_changed_rtree_stops_no_machine() {
 #[test]
 fn command_does_not_find_the_local_read_of_a_query() {
     let mut machine = Sqlite::<Programs>::default();
-    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+    let context = crate::context();
     let prepare = || vec![Step::Prepare("PRAGMA data_version".to_owned())];
     let before = machine.apply(&context, prepare());
     machine.query(prepare()).unwrap();

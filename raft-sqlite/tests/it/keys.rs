@@ -3,8 +3,8 @@
 use raft_rsm::{Database, StateMachine};
 use raft_sqlite::Sqlite;
 
-use crate::sql::{CONTEXT, assert_fails, migrations};
-use crate::{Machine, apply, before_version_2, before_version_3, query};
+use crate::sql::{assert_fails, migrations};
+use crate::{Machine, apply, before_version_2, before_version_3, context, query};
 
 const LATE: &str = "CREATE TABLE late (a, note REFERENCES notes DEFERRABLE INITIALLY DEFERRED)";
 const ORPHAN: &str = "INSERT INTO late VALUES (1, 99)";
@@ -44,7 +44,7 @@ fn deferred_key_of_a_migration_holds_in_a_new_cluster() {
     migrations!(Tree: "CREATE TABLE late (a PRIMARY KEY, parent REFERENCES late DEFERRABLE INITIALLY DEFERRED)");
     let machine = &mut Sqlite::<Tree>::default();
     assert_eq!(
-        before_version_2(|| machine.apply(&CONTEXT, ORPHAN.to_owned())).unwrap_err().code,
+        before_version_2(|| machine.apply(&context(), ORPHAN.to_owned())).unwrap_err().code,
         787
     );
     machine.commit(b"frame").unwrap();

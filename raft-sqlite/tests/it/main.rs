@@ -24,7 +24,7 @@ mod sql;
 mod trials;
 
 use std::sync::{Condvar, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use raft_rsm::{Context, Database, LogIndex, Rules, StateMachine, Term};
 use raft_sqlite::rusqlite::Connection;
@@ -144,8 +144,22 @@ fn on_disk() -> (tempfile::TempDir, Machine) {
 }
 
 fn apply(machine: &mut Machine, lines: &str) -> Result<String, SqlError> {
-    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::from_millis(1500) };
-    machine.apply(&context, lines.to_owned())
+    machine.apply(&context_at(Duration::from_millis(1500)), lines.to_owned())
+}
+
+/// Returns a context in a cluster whose log began with the year 2025. Its date depends on the rules in force.
+fn context_at(time: Duration) -> Context {
+    let began = UNIX_EPOCH + Duration::from_secs(1_735_689_600);
+    let date = (Rules::current().library >= 2).then_some(began + time);
+    Context { index: LogIndex(1), term: Term(1), time, version: u32::MAX, date }
+}
+
+fn context_in(version: u32) -> Context {
+    Context { version, ..context() }
+}
+
+fn context() -> Context {
+    context_at(Duration::ZERO)
 }
 
 /// Calls `work` as a node does until version 2 of the library is in force.

@@ -3,8 +3,8 @@
 use raft_rsm::StateMachine;
 use raft_sqlite::{Sqlite, check_migrations};
 
-use crate::before_version_3;
-use crate::sql::{CONTEXT, migrations};
+use crate::sql::migrations;
+use crate::{before_version_3, context};
 
 migrations!(Searches: "
     CREATE VIRTUAL TABLE old USING fts4 (a); INSERT INTO old VALUES ('red');
@@ -27,9 +27,9 @@ fn refusal_begins_with_version_3_despite_cached_statements() {
         ("DELETE FROM events", "a shadow table"),
     ] {
         let machine = &mut Sqlite::<Searches>::default();
-        before_version_3(|| machine.apply(&CONTEXT, sql.to_owned())).unwrap();
+        before_version_3(|| machine.apply(&context(), sql.to_owned())).unwrap();
         for _ in 0..2 {
-            let error = machine.apply(&CONTEXT, sql.to_owned()).unwrap_err();
+            let error = machine.apply(&context(), sql.to_owned()).unwrap_err();
             assert!(error.message.contains(words), "{sql}: {error}");
             let _ = machine.query(sql.to_owned());
         }
@@ -39,14 +39,14 @@ fn refusal_begins_with_version_3_despite_cached_statements() {
 #[test]
 fn table_with_a_trigger_on_a_shadow_table_can_be_dropped() {
     let machine = &mut Sqlite::<Searches>::default();
-    assert_eq!(machine.apply(&CONTEXT, "DROP TABLE watched".to_owned()), Ok(String::new()));
+    assert_eq!(machine.apply(&context(), "DROP TABLE watched".to_owned()), Ok(String::new()));
 }
 
 #[test]
 fn trigger_on_a_shadow_table_is_found_despite_a_quote() {
     let machine = &mut Sqlite::<Searches>::default();
-    machine.apply(&CONTEXT, r#"ALTER TABLE watched RENAME TO "a""B""#.to_owned()).unwrap();
-    let error = machine.apply(&CONTEXT, r#"DELETE FROM "a""B""#.to_owned()).unwrap_err();
+    machine.apply(&context(), r#"ALTER TABLE watched RENAME TO "a""B""#.to_owned()).unwrap();
+    let error = machine.apply(&context(), r#"DELETE FROM "a""B""#.to_owned()).unwrap_err();
     assert!(error.message.contains("drop the trigger"), "{error}");
 }
 
@@ -55,7 +55,7 @@ fn searches_stay_allowed_in_commands() {
     let machine = &mut Sqlite::<Searches>::default();
     for search in ["docs MATCH 'red'", "docs = 'red'"] {
         let sql = format!("SELECT highlight(docs, 0, '<', '>') FROM docs WHERE {search}");
-        assert_eq!(machine.apply(&CONTEXT, sql).unwrap(), "<red>");
+        assert_eq!(machine.apply(&context(), sql).unwrap(), "<red>");
     }
 }
 

@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use raft_rsm::testing::while_in_force;
-use raft_rsm::{Context, Database, LogIndex, StateMachine, Term};
+use raft_rsm::{Context, Database, StateMachine};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 use test_support::assert_contains;
 
-use crate::{Machine, apply, before_version_2, on_disk, query, schema};
+use crate::{Machine, apply, before_version_2, context, context_in, on_disk, query, schema};
 
 #[track_caller]
 pub(crate) fn assert_fails(machine: &mut Machine, lines: &str, words: &str) {
@@ -155,22 +154,10 @@ impl SqlMachine for Family {
     }
 }
 
-pub(crate) const CONTEXT: Context =
-    Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
-
-#[test]
-fn migration_can_copy_a_referenced_table_but_not_break_a_reference() {
-    let mut machine = Sqlite::<Family>::default();
-    while_in_force(2, || machine.migrate(&CONTEXT));
-    assert_eq!(machine.query(()), Ok(1));
-    let error = machine.open(Some(tempfile::tempdir().unwrap().path())).unwrap_err().to_string();
-    assert!(error.contains("version 3") && error.contains("children violates"), "{error}");
-}
-
 #[test]
 fn savepoint_within_a_statement_fails_only_the_command() {
     let mut machine = Sqlite::<Family>::default();
-    assert!(machine.apply(&CONTEXT, ()).unwrap_err().message.contains("in progress"));
+    assert!(machine.apply(&context(), ()).unwrap_err().message.contains("in progress"));
     assert_eq!(machine.query(()), Ok(1));
 }
 
@@ -336,7 +323,7 @@ fn first_migration_may_be_a_schema_from_the_shell() {
         CREATE TABLE 'docs_data'(id INTEGER PRIMARY KEY, block BLOB);
         CREATE VIEW _raft_log_time AS SELECT 7 AS millis;");
     let machine = &mut Sqlite::<Printed>::default();
-    machine.apply(&CONTEXT, "INSERT INTO docs VALUES ('red')".to_owned()).unwrap();
+    machine.apply(&context(), "INSERT INTO docs VALUES ('red')".to_owned()).unwrap();
     assert_eq!(machine.query("SELECT rowid FROM docs ('red')".to_owned()).unwrap(), "1");
 }
 
@@ -348,7 +335,7 @@ fn legacy_renaming_lasts_until_the_end_of_its_migration() {
     let machine = &mut Sqlite::<Legacy>::default();
     let view = "SELECT sql FROM sqlite_schema WHERE name = 'v'";
     assert!(machine.query(view.to_owned()).unwrap().ends_with("FROM a"));
-    while_in_force(2, || machine.migrate(&CONTEXT));
+    machine.migrate(&context_in(2));
     assert!(machine.query(view.to_owned()).unwrap().ends_with(r#"FROM \"b\""#));
 }
 

@@ -5,7 +5,6 @@ use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use raft_rsm::testing::while_in_force;
 use raft_rsm::{Begin, Context, Database, NodeId, Raft, StateMachine, block_on};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
@@ -13,8 +12,8 @@ use test_cluster::{GROUP, Kind, Site};
 use test_support::{eventually, wait_until};
 
 use crate::cluster::Notes;
-use crate::sql::{CONTEXT, migrations};
-use crate::{MIGRATIONS, Machine};
+use crate::sql::migrations;
+use crate::{MIGRATIONS, Machine, context, context_in};
 
 const NOTES: &str = MIGRATIONS[0];
 const STAMP: &str = "ALTER TABLE notes ADD added DEFAULT CURRENT_TIMESTAMP";
@@ -30,9 +29,8 @@ where
     M: SqlMachine<Command = String, Response = String, Query = String, Answer = String>,
 {
     let mut machine = Sqlite::<M>::default();
-    machine.apply(&CONTEXT, INSERT.to_owned()).unwrap();
-    let result =
-        while_in_force(Sqlite::<M>::version(), || machine.try_migrations(&CONTEXT, is_upgrade));
+    machine.apply(&context(), INSERT.to_owned()).unwrap();
+    let result = machine.try_migrations(&context_in(Sqlite::<M>::version()), is_upgrade);
     machine.commit(b"frame").unwrap();
     let all = machine.query("SELECT * FROM notes, pragma_user_version".to_owned());
     assert_eq!(all.unwrap(), "1|null|1");
@@ -110,8 +108,8 @@ fn trial_of_trigger(definition: &str) -> Option<String> {
     let tables = "CREATE TABLE audit (user UNIQUE, id DEFAULT (randomblob(8))); CREATE VIEW names AS SELECT name FROM users";
     TRIGGER.set(format!("{tables}; CREATE TRIGGER t {definition}; END").leak());
     let mut machine = Sqlite::<Triggered>::default();
-    machine.apply(&CONTEXT, "SELECT 1".to_owned()).unwrap();
-    while_in_force(2, || machine.try_migrations(&CONTEXT, true)).err()
+    machine.apply(&context(), "SELECT 1".to_owned()).unwrap();
+    machine.try_migrations(&context_in(2), true).err()
 }
 
 const SET_TOKEN: &str = "AFTER INSERT ON users BEGIN UPDATE users SET token = hex(randomblob(16))";
@@ -202,13 +200,13 @@ fn failing_trigger_in_force_holds_up_no_start_or_upgrade() {
     let dir = tempfile::tempdir().unwrap();
     let mut machine = Sqlite::<Kept>::default();
     machine.open(Some(dir.path())).unwrap();
-    while_in_force(2, || machine.migrate(&CONTEXT));
-    let insert = while_in_force(2, || machine.apply(&CONTEXT, INSERT.to_owned()));
+    machine.migrate(&context_in(2));
+    let insert = machine.apply(&context_in(2), INSERT.to_owned());
     assert!(insert.unwrap_err().message.contains("random()"));
     machine.commit(b"frame").unwrap();
     machine.open(None).unwrap();
     machine.open(Some(dir.path())).unwrap();
-    assert_eq!(while_in_force(3, || machine.try_migrations(&CONTEXT, true)), Ok(()));
+    assert_eq!(machine.try_migrations(&context_in(3), true), Ok(()));
 }
 
 #[test]
@@ -218,7 +216,7 @@ fn trial_that_has_ended_its_process_fails_once() {
     machine.open(Some(dir.path())).unwrap();
     let checksum = machine.dry_run_checksum().unwrap();
     std::fs::write(dir.path().join("trial"), checksum.to_le_bytes()).unwrap();
-    let mut trial = || while_in_force(2, || machine.try_migrations(&CONTEXT, true));
+    let mut trial = || machine.try_migrations(&context_in(2), true);
     assert!(trial().unwrap_err().contains("has ended"));
     assert_eq!([trial(), trial()], [Ok(()), Ok(())]);
 }

@@ -121,7 +121,7 @@ fn open_numbers(archive: &[u8], check_files: fn(&Path)) -> Site<RowStore<Numbers
     check_files(&site.path(1));
     fs::remove_dir_all(site.path("3/state")).unwrap();
     (1..=3).for_each(|id| site.begin(id, Begin::Again));
-    site.wait_for(&[1, 2, 3], |status| status.library_version == 4);
+    site.wait_for(&[1, 2, 3], |status| status.library_version == 5);
     let session = SessionId(fs::read_to_string(site.path("session")).unwrap().parse().unwrap());
     let last = SessionRequest { session, sequence: 29, answered_below: 29 };
     let node = site.nodes[&1].forwarding();
@@ -129,7 +129,7 @@ fn open_numbers(archive: &[u8], check_files: fn(&Path)) -> Site<RowStore<Numbers
     assert_eq!(eventually("the stored response", repeat), 59);
     for node in site.nodes.values() {
         wait_until("all rows", || block_on(node.query(())) == Ok(Vec::from_iter(0..60)));
-        assert_eq!((node.status().diverged, node.status().replay_differs_at), (None, None));
+        assert_eq!(node.status().diverged, None);
     }
     site
 }

@@ -171,7 +171,8 @@ fn subscription_waits_until_the_machine_is_ready() {
 
 #[test]
 fn resumed_subscription_gives_only_later_answers() {
-    let cluster = Cluster::start(1, Table::default);
+    // Without checks, the index of the last command is the current one.
+    let cluster = Cluster::start_with(1, Table::default, |it| it.divergence_check_entries = 0);
     write(&cluster, 'a', 1);
     let (_, index) = next(&cluster, &mut cluster.node(ONE).subscribe(&Query::Get('a')));
     let written = write(&cluster, 'a', 2);

@@ -50,6 +50,17 @@ impl<M: StateMachine> Site<M> {
         wait_for(&self.replicas(ids), &condition);
     }
 
+    /// Waits until these replicas have stored the record of their last command. No further check follows.
+    #[track_caller]
+    pub fn wait_for_record(&self, ids: &[u64]) {
+        let last = ids.iter().map(|id| self.nodes[id].status().last.index).max();
+        self.wait_for(ids, |it| {
+            Some(it.durable) >= last
+                && it.responses_compared == Some(it.last.index)
+                && it.durable == it.last.index
+        });
+    }
+
     /// Waits until each of these replicas knows a leader, and knows that all of them are voters with their current
     /// data.
     #[track_caller]

@@ -57,7 +57,9 @@ fn upgrade_and_return_keep_all_rows() {
     for key in &keys {
         cluster.run(&["put", key, key]).ok();
     }
-    for program in [new, &old, new] {
+    let options = cluster.options.clone();
+    for (program, hold) in [(new, Some("--version-max=1")), (&old, None), (new, None)] {
+        cluster.options = options.iter().cloned().chain(hold.map(str::to_owned)).collect();
         for id in 1..=3 {
             cluster.kill(id);
             // Node 2 keeps its place in the log. The others need a snapshot.

@@ -204,12 +204,12 @@ fn upgrade_of_hosts_and_return_under_load_lose_no_write() {
         })
     };
     let writers = [1, 2, 3, 4, 5, 6].map(write);
-    for (program, flags) in [(PROGRAM, &HOLD[..]), (&old, &[]), (PROGRAM, &[])] {
+    for (program, flags, library) in [(PROGRAM, &HOLD[..], 4), (&old, &[], 4), (PROGRAM, &[], 5)] {
         for id in IDS {
             with(&mut hosts, program).restart_with(id, flags);
             wait_until_healthy(&hosts);
         }
-        wait_for_library(4);
+        wait_for_library(library);
     }
     is_over.store(true, Ordering::Relaxed);
     keys.extend(writers.map(|writer| writer.join().unwrap()));

@@ -139,7 +139,13 @@ fn remembering(events: u64) -> Store {
 }
 
 fn happen(store: &mut Store, revision: u64) {
-    let context = Context { index: LogIndex(revision), term: Term(1), time: Duration::ZERO };
+    let context = Context {
+        index: LogIndex(revision),
+        term: Term(1),
+        time: Duration::ZERO,
+        version: Store::version(),
+        date: None,
+    };
     let version = Version(revision - 1);
     store.advance(&context);
     store.apply(&context, Command::Put { key: "k".to_owned(), value: Bytes::new(), version });

@@ -1,7 +1,5 @@
 //! A key never gets the same version twice.
 
-use raft_rsm::testing::while_in_force;
-
 use super::*;
 
 /// The index at which a recovery in the year 2027 continues.
@@ -13,13 +11,20 @@ struct Replica {
     store: Store,
     index: u64,
     seconds: u64,
+    /// The version in force, unless it is the newest.
+    held_at: Option<u32>,
 }
 
 impl Replica {
+    fn context(&self) -> Context {
+        Context { version: self.held_at.unwrap_or(u32::MAX), ..context(self.index, self.seconds) }
+    }
+
     fn apply(&mut self, command: Command) -> Response {
         self.store = restored(&image_of(&self.store)).unwrap();
         self.index += 1;
-        apply(&mut self.store, &context(self.index, self.seconds), command)
+        let context = self.context();
+        apply(&mut self.store, &context, command)
     }
 
     /// Writes a key several times in one entry, and returns its last version.
@@ -41,9 +46,10 @@ impl Replica {
     }
 
     fn recover(&mut self, index: u64) {
-        self.store.advance(&context(self.index + 1, self.seconds));
+        self.index += 1;
+        self.store.advance(&self.context());
         self.index = index;
-        self.store.recovered(&context(index, self.seconds));
+        self.store.recovered(&self.context());
     }
 }
 
@@ -76,8 +82,9 @@ fn recovery_skips_the_versions_of_lost_writes() {
 #[test]
 fn upgrade_without_deletions_lets_versions_count_on() {
     for version in [1, 2] {
-        let mut replica = Replica::default();
-        while_in_force(version, || replica.write("k", 3));
+        let mut replica = Replica { held_at: Some(version), ..Replica::default() };
+        replica.write("k", 3);
+        replica.held_at = None;
         assert_eq!(replica.put_if("k", Version(3)), written(4));
         assert_eq!(replica.write("new", 1), 1);
     }
@@ -86,16 +93,15 @@ fn upgrade_without_deletions_lets_versions_count_on() {
 #[test]
 fn upgrade_skips_the_versions_of_keys_deleted_before() {
     for (version, seconds) in [(1, 3600), (2, 0)] {
-        let mut replica = Replica { seconds, ..Replica::default() };
-        while_in_force(version, || {
-            for key in ["deleted", "recreated"] {
-                replica.write(key, 128);
-                replica.write(key, 128);
-                replica.delete(key);
-            }
-            assert_eq!(replica.write("recreated", 1), 1);
-            assert_eq!(u32::from(image_of(&replica.store)[7]), version + 1);
-        });
+        let mut replica = Replica { seconds, held_at: Some(version), ..Replica::default() };
+        for key in ["deleted", "recreated"] {
+            replica.write(key, 128);
+            replica.write(key, 128);
+            replica.delete(key);
+        }
+        assert_eq!(replica.write("recreated", 1), 1);
+        assert_eq!(u32::from(image_of(&replica.store)[7]), version + 1);
+        replica.held_at = None;
         assert!(replica.write("deleted", 1) > 256);
         replica.put_if("recreated", Version(1));
         let skipped = replica.store.version("recreated");
@@ -106,24 +112,22 @@ fn upgrade_skips_the_versions_of_keys_deleted_before() {
 
 #[test]
 fn upgrade_keeps_counting_a_key_that_was_never_deleted() {
-    let mut replica = Replica { seconds: 3600, ..Replica::default() };
-    while_in_force(2, || {
-        replica.write("k", 1);
-        replica.write("recreated", 1);
-        replica.delete("recreated");
-        replica.write("recreated", 1);
-    });
+    let mut replica = Replica { seconds: 3600, held_at: Some(2), ..Replica::default() };
+    replica.write("k", 1);
+    replica.write("recreated", 1);
+    replica.delete("recreated");
+    replica.write("recreated", 1);
+    replica.held_at = None;
     assert_eq!(replica.put_if("k", Version(1).unique()), written(2));
     assert_eq!(replica.put_if("recreated", Version(1).unique()), mismatch(1));
 }
 
 #[test]
 fn upgrade_after_recovery_skips_lost_versions() {
-    let mut replica = Replica::default();
-    while_in_force(2, || {
-        replica.write("k", 1);
-        replica.recover(RECOVERED);
-    });
+    let mut replica = Replica { held_at: Some(2), ..Replica::default() };
+    replica.write("k", 1);
+    replica.recover(RECOVERED);
+    replica.held_at = None;
     assert_eq!(replica.put_if("k", Version(1)), written(RECOVERED + 2));
 }
 

@@ -38,7 +38,8 @@ fn examples() -> Vec<Example> {
 /// Runs all examples, and compares their output with the documented one. `run` gets the address of
 /// a node and a command, and returns the output of the command.
 fn check(run: impl Fn(&str, &str) -> String) {
-    let (cluster, node) = &lone_node(&[]);
+    // The number of checks in the log depends on the time.
+    let (cluster, node) = &lone_node(&["--divergence-check-entries", "0"]);
     // A new cluster writes two entries of its own. Wait for them before the examples run, because
     // the revisions in the documented output count all entries.
     eventually("the entries of a new cluster are applied", || {

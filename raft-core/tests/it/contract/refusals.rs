@@ -1,6 +1,6 @@
 //! Invalid messages are refused and counted, so that an operator can see them.
 
-use raft_core::{Input, LogIndex, Message, NodeId, Role, Term};
+use raft_core::{Input, LogIndex, Message, NodeId, ReadOutcome, Role, Term};
 
 use crate::harness::*;
 
@@ -84,7 +84,7 @@ fn a_second_leader_of_a_term_is_not_followed() {
 }
 
 #[test]
-fn an_append_that_contradicts_the_compaction_point_is_refused() {
+fn an_append_that_contradicts_the_compaction_point_stops_the_node() {
     let options = with_limits(|limits| limits.kept_entries_max = 0);
     let disk = Disk::with_log(voters(3), &[1; 5], 1, 5);
     let mut follower = Replica::start(options, disk);
@@ -93,7 +93,35 @@ fn an_append_that_contradicts_the_compaction_point_is_refused() {
     follower.persist_all();
     follower.receive_in(2, 2, append(id(1, 4), entries(4, &[2, 2]), 0));
     assert_eq!(follower.node.counters().conflicts_with_committed, 1);
+    assert_eq!(follower.node.lost_by_leader(), Some(LogIndex(5)..=LogIndex(5)));
     assert_eq!(follower.node.last(), id(1, 5));
+}
+
+#[test]
+fn a_read_index_that_contradicts_a_committed_entry_stops_the_node() {
+    let mut follower = Replica::with_log(&[1; 5], 1, 5);
+    follower.read_all();
+    follower.receive_in(2, 2, heartbeat(0, 1));
+    let context = follower.read().0;
+    let outcome = ReadOutcome::Confirmed(LogIndex(3));
+    follower.receive_in(2, 2, Message::ReadIndexResponse { context, outcome });
+    assert_eq!(follower.node.lost_by_leader(), Some(LogIndex(3)..=LogIndex(5)));
+}
+
+#[test]
+fn a_follower_that_has_committed_more_than_the_leader_has_gets_an_append() {
+    let mut leader = Replica::with_log(&[1, 1], 1, 2);
+    leader.read_all();
+    leader.elect();
+    leader.persist_all();
+    let has_append = (0..3).any(|_| {
+        leader.tick(100);
+        let round = leader.last_round(3).unwrap_or(0);
+        leader.sent.clear();
+        leader.receive(3, Message::HeartbeatResponse { round, received: LogIndex(9) });
+        leader.sent_to(3).iter().any(|it| matches!(it, Message::AppendEntries { .. }))
+    });
+    assert!(has_append);
 }
 
 #[test]

@@ -195,3 +195,24 @@ fn node_that_always_asks_for_another_digest_ends_the_call() {
     let error = block_on(client.propose(&Move::Deposit)).err();
     assert_matches!(error, Some(ClientError::Unavailable { .. }));
 }
+
+#[derive(Default, Serialize, Deserialize)]
+enum Foreign {
+    #[default]
+    Take,
+    Stock,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+enum Renamed {
+    #[default]
+    PayIn,
+    Withdraw,
+}
+
+#[test]
+fn service_without_a_name_is_refused_only_if_no_variant_is_shared() {
+    let cluster = TestCluster::start(1, <Typed>::default);
+    assert_eq!(refusals(&client_for::<Typed<Foreign, Sale, Foreign>>(&cluster)), [true; 8]);
+    assert_eq!(refusals(&client_for::<Typed<Renamed, Sale, Renamed>>(&cluster)), [false; 8]);
+}

@@ -435,7 +435,7 @@ impl Replica {
             StopReason::Unreadable { .. } => Some(DamageSign::Possible),
             StopReason::Machine { .. } => has_database.then_some(DamageSign::Possible),
             StopReason::Shutdown
-            | StopReason::Diverged { .. }
+            | StopReason::Contradicted { .. }
             | StopReason::Dropped
             | StopReason::NotStarted { .. }
             | StopReason::Internal { .. } => None,

@@ -23,6 +23,7 @@ use self::contacts::Contacts;
 use self::tail_budget::TailBudget;
 use crate::Options;
 use crate::identity::{GroupId, GroupMap};
+use crate::replica::driver::CheckBudget;
 use crate::sync::{Pace, Permit, Permits, lock};
 
 /// A call takes about a millisecond, so all databases of a host together use about 2% of a processor.
@@ -57,6 +58,7 @@ pub(crate) struct HostParts {
     pub(crate) pace: OnceLock<Arc<Pace>>,
     /// Limits the calls of [`crate::Database::scrub`] to [`SCRUBS_PER_SECOND_MAX`].
     pub(crate) scrub_pace: Arc<Pace>,
+    pub(crate) check_budget: Arc<CheckBudget>,
     /// The number of replicas, including those that are being added.
     pub(crate) replicas: AtomicUsize,
     /// The number of *busy* leaders: those that are awake after a recent request, or have a commit notice to
@@ -92,6 +94,7 @@ impl HostParts {
             sending: Permits::new(SNAPSHOTS_SENDING_MAX),
             pace: OnceLock::new(),
             scrub_pace: Arc::new(Pace::new(Some(SCRUBS_PER_SECOND_MAX))),
+            check_budget: Arc::default(),
             replicas: AtomicUsize::new(0),
             busy_leaders: AtomicUsize::new(0),
             tail: TailBudget::new(tail_bytes_max),

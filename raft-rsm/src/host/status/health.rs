@@ -90,10 +90,7 @@ impl Health {
                 Trouble::Removed | Trouble::NoLeader | Trouble::Restoring | Trouble::Overloaded => {
                 }
                 // A host reports its certificate once, and the leader reports a follower that does not catch up.
-                Trouble::ReplayDiffers
-                | Trouble::RefusesClients
-                | Trouble::Lagging
-                | Trouble::SnapshotTooLong => {}
+                Trouble::RefusesClients | Trouble::Lagging | Trouble::SnapshotTooLong => {}
                 // This warning does not fail `hosts --check`, so it must hide no other one.
                 Trouble::MigrationFails => mild_trouble = Some(trouble),
                 Trouble::Repairing
@@ -167,9 +164,7 @@ impl Warning {
             Warning::Trouble(Trouble::MigrationFails) => Concern::MigrationFails,
             Warning::Trouble(Trouble::Removed) | Warning::NoVoter => Concern::NoVoter,
             Warning::Trouble(Trouble::Restoring | Trouble::Lagging) => Concern::Behind,
-            Warning::Trouble(
-                Trouble::ReplayDiffers | Trouble::RefusesClients | Trouble::SnapshotTooLong,
-            ) => Concern::Other,
+            Warning::Trouble(Trouble::RefusesClients | Trouble::SnapshotTooLong) => Concern::Other,
             Warning::LeftOver => Concern::LeftOver,
             Warning::Damaged => Concern::Damaged,
             Warning::SameId(_) | Warning::Tombstone(_) => Concern::SameId,

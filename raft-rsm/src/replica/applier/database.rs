@@ -19,9 +19,9 @@ use futures::channel::oneshot;
 use raft_core::{Configuration, LogIndex, SnapshotMeta};
 
 use super::query::PanicRule;
-use super::{Applier, Frozen, Installed, Query, Report};
+use super::{Answer, Applier, Frozen, Installed, Query, Report};
 use crate::ClusterId;
-use crate::codec::image::ImageHeader;
+use crate::codec::image::{ImageHeader, Provenance};
 use crate::error::{StopReason, is_full, with_causes};
 use crate::replica::bookmark::{self, Bookmark, Frames};
 use crate::replica::machine::Reader;
@@ -29,6 +29,7 @@ use crate::replica::sessions::Sessions;
 use crate::runtime::Job;
 use crate::storage::{Evidence, StateFolder};
 use crate::sync::lock;
+use crate::user_types::shape::StateTypes;
 use crate::versions::Rules;
 
 /// A database that has asked for a commit is expected to ask again within this many entries.
@@ -144,6 +145,8 @@ impl Applier {
         self.checksum.restored(header.checksum);
         self.applied = meta.last;
         self.configuration = meta.configuration;
+        self.checks.last_command = header.provenance.last_command;
+        self.replace_comparison(header.provenance.comparison);
     }
 
     pub(super) fn position(&self) -> (SnapshotMeta, ImageHeader) {
@@ -157,6 +160,11 @@ impl Applier {
             skipped,
             time,
             checksum: self.checksum.value(),
+            provenance: Provenance {
+                last_command: self.checks.last_command,
+                comparison: self.checks.comparison.clone(),
+                types: StateTypes::default(),
+            },
         };
         (SnapshotMeta::new(self.applied, self.configuration.clone()), header)
     }
@@ -372,11 +380,16 @@ impl Applier {
             && let Some((read, _)) = commits.waiting.pop_front()
         {
             match (read, commits.reader.clone().filter(|_| is_committed)) {
+                (Read::Query(query) | Read::Waited(query), _) if self.checks.is_outvoted => {
+                    self.answer(Answer::Outvoted(query.id));
+                }
                 (Read::Query(query) | Read::Waited(query), Some(reader)) => {
                     self.pass_to_reader(query, reader)
                 }
                 (Read::Query(query) | Read::Waited(query), None) => self.answer_here(query),
-                (Read::Freeze(sender), _) if is_committed => drop(sender.send(self.freeze())),
+                (Read::Freeze(sender), _) if is_committed && !self.checks.is_outvoted => {
+                    drop(sender.send(self.freeze()))
+                }
                 // Dropping the sender makes the snapshot transfer fail. The core then begins another
                 // transfer.
                 (Read::Freeze(_), _) => {}

@@ -12,8 +12,6 @@ use crate::SnapshotView;
 use crate::error::with_causes;
 use crate::panics::Panic;
 use crate::replica::machine::as_error;
-use crate::replica::tasks::Tasks;
-use crate::runtime::Job;
 use crate::storage::Evidence;
 use crate::user_types::state::UnfitState;
 
@@ -39,15 +37,6 @@ impl Queue {
             Some((evidence, folder)) => folder.record(evidence, &problem),
             None => problem,
         }
-    }
-
-    /// Makes the next start of a diverged node check its database. Lost rows may have caused the divergence, and the
-    /// node would stop again before [`crate::Database::scrub`] finds them.
-    #[cold]
-    pub(crate) fn suspect_database(&self, tasks: &Tasks) {
-        let Some(folder) = self.state_folder().cloned() else { return };
-        let record = move || drop(folder.record(Evidence::Suspicion, "the node has diverged"));
-        tasks.spawn_job(Job::DropMachine, record);
     }
 }
 

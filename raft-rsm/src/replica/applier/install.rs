@@ -18,12 +18,11 @@ use std::fmt;
 use futures::channel::oneshot;
 use raft_core::SnapshotMeta;
 
-use super::{Applier, Report};
+use super::Applier;
 use crate::codec::image::ImageHeader;
 use crate::error::StopReason;
 use crate::replica::sessions::Sessions;
 use crate::state_machine::Replace;
-use crate::user_types::shape::StateShapes;
 use crate::versions;
 
 /// The state of a snapshot, ready to replace the current state.
@@ -32,7 +31,6 @@ pub(crate) struct Staged {
     pub(crate) header: ImageHeader,
     pub(crate) sessions: Sessions,
     pub(crate) replace: Replace<dyn Any>,
-    pub(crate) shapes: StateShapes,
 }
 
 impl fmt::Debug for Staged {
@@ -51,10 +49,9 @@ pub(crate) enum Installed {
 
 impl Applier {
     pub(super) fn replace_state(&mut self, staged: Staged) -> Result<(), StopReason> {
-        let Staged { meta, header, sessions, replace, shapes } = staged;
+        let Staged { meta, header, sessions, replace } = staged;
         versions::read_in(header.version, || replace(&mut *self.machine))
             .map_err(|error| self.unreadable(meta.last, &error))?;
-        self.shared.queue.report(Report::StateShapes(meta.last, shapes));
         self.set_state(meta, header, sessions);
         Ok(())
     }

@@ -12,10 +12,9 @@ use std::time::Duration;
 use futures::channel::oneshot;
 use raft_core::{Applies, Entries, EntryId, LogIndex, SnapshotMeta};
 
-use super::{Applier, Frozen, Installed, Staged};
+use super::{Applier, Checked, Frozen, Hashed, Installed, Staged};
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
-use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::Value;
 use crate::replica::metrics::Call;
 use crate::replica::read_scope::{LatestCommit, ReadScope};
@@ -24,7 +23,6 @@ use crate::replica::sessions::TableUsage;
 use crate::storage::StateFolder;
 use crate::subscription::Position;
 use crate::sync::lock;
-use crate::user_types::shape::StateShapes;
 use crate::user_types::state::UnfitState;
 use crate::versions::Rules;
 
@@ -42,6 +40,8 @@ pub(crate) enum Work {
     Apply(Applies, VecDeque<(LogIndex, Form)>),
     /// Answer this query. The work before it contains all entries that the answer must reflect.
     Query(Query),
+    /// Take the result of a [`Report::Hashed`].
+    Hashed(Hashed),
     /// Answer the queries whose wait for the machine is over, even if the machine is not ready.
     EndWaits,
     /// Forget all queries except these, because the callers of the others are gone. The ids are sorted.
@@ -67,7 +67,7 @@ impl Work {
         match self {
             Work::Apply(applies, _) => Some(applies.entries.len()),
             Work::Query(_) => Some(1),
-            Work::EndWaits | Work::KeepQueries(_) => Some(0),
+            Work::EndWaits | Work::KeepQueries(_) | Work::Hashed(_) => Some(0),
             Work::Restore(_)
             | Work::Snapshot { .. }
             | Work::Stub
@@ -124,6 +124,8 @@ pub(crate) enum Answer {
     Entry(LogIndex, Result<Output, ProposeError>),
     /// The error describes a failure of the user's code.
     Query(QueryId, Result<Output, String>),
+    /// Another node must answer this query.
+    Outvoted(QueryId),
 }
 
 /// A message from the applier to the driver, other than an answer for a caller.
@@ -131,27 +133,36 @@ pub(crate) enum Answer {
 pub(crate) enum Report {
     /// The machine has applied all entries up to `last`. The report carries `entries` only to move the work
     /// of freeing them from the applier to the driver, which is less busy while a node replays its log.
-    Applied { last: EntryId, summary: Summary, entries: Entries },
-    /// The running checksum at an index at which the replicas compare their states.
-    Checksum(ChecksumPoint),
-    /// The running checksum after the entry `id`, for the baseline.
-    Responses { id: EntryId, checksum: u32 },
-    /// `Replay::depends_on_order_at` has risen. This report precedes the `Applied` of that entry.
-    DependsOnOrder(LogIndex),
-    /// The types in the snapshot up to this entry, for the baseline.
-    StateShapes(EntryId, StateShapes),
+    Applied {
+        last: EntryId,
+        summary: Summary,
+        entries: Entries,
+    },
+    Checked(Box<Checked>),
+    /// Another thread has hashed the state. The driver passes this back, because only the driver starts the applier.
+    Hashed(Hashed),
     /// The state contains the snapshot up to `last`. `image_bytes` is 0 if no image had to be read.
-    Restored { last: EntryId, image_bytes: u64, summary: Summary },
+    Restored {
+        last: EntryId,
+        image_bytes: u64,
+        summary: Summary,
+    },
     /// The applier pauses until the entry at this index is committed and on disk: see [`Queue::resume`].
     WaitsForLog(LogIndex),
     /// A snapshot of the machine is durable.
-    SnapshotTaken { meta: SnapshotMeta, image_bytes: u64 },
+    SnapshotTaken {
+        meta: SnapshotMeta,
+        image_bytes: u64,
+    },
     /// No snapshot was taken, because there was nothing new to store.
     SnapshotSkipped,
     /// The snapshot did not fit on the disk, and was discarded. `written_bytes` is the free space that the
     /// driver should wait for before its next attempt: see `write_image` in `snapshot.rs`. `error` is the text
     /// of the storage's error, if there was one.
-    SnapshotDoesNotFit { written_bytes: u64, error: Option<String> },
+    SnapshotDoesNotFit {
+        written_bytes: u64,
+        error: Option<String>,
+    },
     /// The snapshot was discarded, because the state could not be restored from it.
     SnapshotRefused(Box<UnfitState>),
     /// The [`crate::Database`] has found the disk full, or has room again.
@@ -180,8 +191,8 @@ pub(crate) struct Summary {
     pub(crate) library_version: u32,
     /// The number that the applier adds to a log index before the machine sees it.
     pub(crate) skipped: u64,
-    /// The running checksum after the reported entry, if it is known and the node keeps a baseline.
-    pub(crate) checksum: Option<u32>,
+    /// The last entry that has given the machine a command or a new version.
+    pub(crate) last_command: LogIndex,
     /// The time that the applier has spent on entries since the last summary.
     pub(crate) busy_micros: u32,
 }
@@ -192,7 +203,8 @@ pub(crate) struct Summary {
 /// applied yet, and a received snapshot replaces all queued entries. The intake limits the queries, and
 /// queries that time out are removed. Each [`Work::Save`] follows a batch of entries, and each
 /// [`Work::Freeze`] belongs to a transfer. There are at most two of [`Work::Commit`], and one each of
-/// [`Work::Install`], [`Work::EndWaits`], [`Work::KeepQueries`], [`Work::Scrub`] and [`Work::TryMigrations`]. Reports
+/// [`Work::Install`], [`Work::EndWaits`], [`Work::KeepQueries`], [`Work::Hashed`], [`Work::Scrub`] and
+/// [`Work::TryMigrations`]. Reports
 /// and answers are limited by the work.
 #[derive(Default)]
 pub(crate) struct Queue {
@@ -303,6 +315,7 @@ impl Queue {
             }
             Work::Apply(..)
             | Work::Query(_)
+            | Work::Hashed(_)
             | Work::EndWaits
             | Work::Snapshot { .. }
             | Work::Stub

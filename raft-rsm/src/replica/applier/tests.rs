@@ -12,7 +12,6 @@ use crate::codec::payload::{Deduplicated, Draft};
 use crate::deduplication::{SessionId, SessionRequest, TableLimits};
 use crate::error::{ProposeError, Uncertain};
 use crate::options::Options;
-use crate::replica::checksum::ChecksumPoint;
 use crate::replica::intake::Intake;
 use crate::replica::machine::Value;
 use crate::replica::responder::{Form, Output};
@@ -23,7 +22,6 @@ use crate::{Context, SnapshotView, StateMachine};
 mod copies;
 mod versions;
 
-/// The appliers in these tests report a checksum, a [`ChecksumPoint`], after every third entry.
 const CHECK_ENTRIES: u64 = 3;
 
 /// A machine that records its calls. Its state is the last command.
@@ -178,27 +176,28 @@ fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
 fn store_with(sessions: &Sessions, applier: &Applier, last: u64, value: u8, time: Duration) {
     let meta = SnapshotMeta::new(id(last), voters());
     let view = move |image: &mut dyn Write| image.write_all(&[value]);
-    let header =
-        ImageHeader { version: 0, library: 0, date_offset: 0, skipped: 0, time, checksum: None };
+    let header = ImageHeader {
+        version: 0,
+        library: 0,
+        date_offset: 0,
+        skipped: 0,
+        time,
+        checksum: None,
+        provenance: Default::default(),
+    };
     let sessions = Some(sessions.freeze());
     let frozen = Frozen { meta, header, sessions, view: Box::new(view), needs: 1 };
     write_snapshot(&*applier.shared.storage, None, frozen).expect("stored");
 }
 
-fn marks(applier: &Applier) -> Vec<ChecksumPoint> {
-    let point = |report| if let Report::Checksum(point) = report { Some(point) } else { None };
-    reports(applier).into_iter().filter_map(point).collect()
-}
-
-/// Ten commands. A machine that applies them reports three checksums, after the entries 3, 6 and 9.
+/// Ten commands, each with its log time.
 const TEN: [(u8, u64); 10] =
     [(1, 5), (2, 3), (3, 0), (4, 7), (5, 7), (6, 8), (7, 8), (8, 8), (9, 9), (10, 9)];
 
-/// Returns the checksums of a machine that applies [`TEN`] in one batch.
-fn marks_of_ten() -> Vec<ChecksumPoint> {
+fn checksum_after(commands: &[(u8, u64)]) -> Option<u32> {
     let mut applier = applier();
-    carry_out(&mut applier, [apply(1, &TEN)]);
-    marks(&applier)
+    carry_out(&mut applier, [apply(1, commands)]);
+    applier.checksum.value()
 }
 
 fn reports(applier: &Applier) -> Vec<Report> {
@@ -258,10 +257,8 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         other @ (Report::SnapshotTaken { .. }
         | Report::SnapshotDoesNotFit { .. }
         | Report::SnapshotRefused(_)
-        | Report::Checksum(_)
-        | Report::Responses { .. }
-        | Report::StateShapes(..)
-        | Report::DependsOnOrder(_)
+        | Report::Checked(_)
+        | Report::Hashed(_)
         | Report::DatabaseFull(_)
         | Report::Scrubbed(_)
         | Report::WaitsForLog(_)
@@ -323,32 +320,24 @@ fn driver_sees_each_applied_entry_of_an_unfinished_batch() {
 }
 
 #[test]
-fn marks_do_not_depend_on_the_batches() {
-    let expected = marks_of_ten();
-    assert_eq!(expected.iter().map(|mark| mark.index.0).collect::<Vec<u64>>(), [3, 6, 9]);
+fn checksum_does_not_depend_on_the_batches() {
     for batch in 1..TEN.len() {
         let mut applier = applier();
         for (commands, first) in TEN.chunks(batch).zip((1..).step_by(batch)) {
             carry_out(&mut applier, [apply(first, commands)]);
         }
-        assert_eq!(marks(&applier), expected, "in batches of {batch}");
+        assert_eq!(applier.checksum.value(), checksum_after(&TEN), "in batches of {batch}");
     }
 }
 
 #[test]
-fn marks_cover_commands_and_stamps() {
-    let expected = marks_of_ten();
+fn checksum_covers_commands_and_stamps() {
     for change in
         [|(value, _): &mut (u8, u64)| *value = 99, |(_, stamp): &mut (u8, u64)| *stamp = 99]
     {
         let mut ten = TEN;
         change(&mut ten[4]);
-        let mut applier = applier();
-        carry_out(&mut applier, [apply(1, &ten)]);
-        let marks = marks(&applier);
-        assert_eq!(marks[0], expected[0]);
-        assert!(marks[1].checksum != expected[1].checksum, "{marks:?}");
-        assert!(marks[2].checksum != expected[2].checksum, "{marks:?}");
+        assert_ne!(checksum_after(&ten), checksum_after(&TEN));
     }
 }
 
@@ -359,12 +348,11 @@ fn entries_without_a_command_change_no_checksum() {
     let entries: Entries = [empty(1), configuration, empty(3)].into_iter().collect();
     let mut applier = applier();
     carry_out(&mut applier, [work(entries)]);
-    assert_eq!(marks(&applier), [ChecksumPoint { index: LogIndex(3), checksum: 0 }]);
+    assert_eq!(applier.checksum.value(), Some(0));
 }
 
 #[test]
-fn marks_continue_after_a_restored_snapshot() {
-    let expected = marks_of_ten();
+fn checksum_continues_after_a_restored_snapshot() {
     for taken in 1..10 {
         let mut one = applier();
         carry_out(&mut one, [apply(1, &TEN[..taken]), SNAPSHOT]);
@@ -373,22 +361,20 @@ fn marks_continue_after_a_restored_snapshot() {
         let mut other = applier();
         other.shared.storage = Arc::clone(&one.shared.storage);
         carry_out(&mut other, [restore(last), apply(last + 1, &TEN[taken..])]);
-        let rest = expected.iter().filter(|mark| mark.index.0 > last).copied();
-        assert_eq!(marks(&other), rest.collect::<Vec<ChecksumPoint>>(), "restored at {taken}");
+        assert_eq!(other.checksum.value(), checksum_after(&TEN), "restored at {taken}");
     }
 }
 
 #[test]
-fn disabled_check_makes_no_marks_and_stores_no_checksum() {
+fn disabled_check_stores_no_checksum() {
     let mut one = applier();
-    one.checksum = RunningChecksum::new(0);
+    one.checksum = RunningChecksum::new(false);
     carry_out(&mut one, [apply(1, &TEN[..4]), SNAPSHOT]);
     block_on(one.shared.tasks.ended());
-    assert!(marks(&one).is_empty());
     let mut other = applier();
     other.shared.storage = Arc::clone(&one.shared.storage);
     carry_out(&mut other, [restore(4), apply(5, &TEN[4..])]);
-    assert!(marks(&other).is_empty(), "what it would compare is not known");
+    assert_eq!(other.checksum.value(), None, "what it would compare is not known");
 }
 
 fn query(wait_until: Option<Duration>, deadline: Duration) -> Query {

@@ -8,10 +8,10 @@ mod checksum;
 
 use std::any::Any;
 use std::collections::VecDeque;
-use std::io::{self, BufReader, Read};
+use std::future::ready;
 use std::sync::Arc;
 
-use raft_core::{Applies, Configuration, Entry, LogIndex, NodeId, SnapshotMeta};
+use raft_core::{Applies, Configuration, Entry, LogIndex, NodeId};
 
 use self::checksum::ImageChecksum;
 use super::{Applier, Shared};
@@ -21,7 +21,7 @@ use crate::replica::bookmark::read_state;
 use crate::replica::intake::Intake;
 use crate::replica::machine::Machine;
 use crate::replica::metrics::Call;
-use crate::replica::program_check::{Acceptance, ProgramCheck};
+use crate::replica::program_check::{Acceptance, Expected, ProgramCheck};
 use crate::replica::tasks::Tasks;
 use crate::runtime::ThreadRuntime;
 use crate::storage::export::{Original, STEP_BYTES};
@@ -33,6 +33,9 @@ use crate::{Options, Quoted, StateMachine, versions, with_causes};
 const HAS_DATABASE: &str = "a trial restore needs a state in memory, but this state is in a database, so it \
                             gets no checksum; to test the backup, restore it into a spare directory, and start \
                             a node there";
+
+const NO_RECORD: &str = "this log has no record of results, so the trial does not fail for a changed `apply`; before an \
+                         upgrade, compare the checksums of both programs: see docs/backups.md#compare-two-programs";
 
 /// A state machine of any type, in its initial state.
 pub(crate) struct Trial {
@@ -55,8 +58,8 @@ impl Inspection {
     /// own snapshots. So the call needs memory for the image and for up to two copies of the state.
     ///
     /// The call also compares your program with the one that has written the data, as the start of a node does: see
-    /// [`Options::accept_change`]. If a node would only warn, the call logs that warning through `tracing`.
-    /// To notice a change that no response shows, use [`Inspection::trial`].
+    /// [`Options::accept_change`]. If the log has no record of results, the call logs a warning through
+    /// `tracing`. To notice a change in such data, use [`Inspection::trial`].
     ///
     /// ```no_run
     /// # use raft_rsm::{StateMachine, storage::{Inspection, StorageError}};
@@ -68,7 +71,7 @@ impl Inspection {
     ///
     /// # Errors
     /// The data is damaged, or comes from another service. Or the machine cannot read a snapshot
-    /// or a command, would misread one, gives other responses than a confirmed first run, skips a stored key
+    /// or a command, would misread one, gives other results than the log has recorded, skips a stored key
     /// inside [`SelfDescribing`](crate::SelfDescribing), or panics.
     /// A machine with a [database](StateMachine::database) is refused, and its
     /// database is neither opened nor changed.
@@ -125,12 +128,12 @@ impl Trial {
         let refused = |problem: &str| StorageError::refused(&data.place(), problem);
         let mut applier = Applier::without_node(self.machine);
         let (restored, skipped) = shape::skipped_keys(|| applier.try_data(data));
-        let (check, snapshot_index) = restored?;
-        if let Some(keys) = skipped.filter(|_| !check.is_accepted) {
+        let (is_accepted, snapshot_index) = restored?;
+        if let Some(keys) = skipped.filter(|_| !is_accepted) {
             return Err(refused(&format!(
                 "this program would lose stored values: {keys}; give a renamed field its stored name with \
                  `#[serde(rename)]`; {}",
-                check.how_to_accept
+                applier.how_to_accept()
             )));
         }
         let checksum = applier.try_next_snapshot().map_err(|problem| {
@@ -151,6 +154,10 @@ impl Trial {
     }
 }
 
+fn try_reading(read: impl FnOnce() -> std::io::Result<()>) -> Result<(), String> {
+    catch("`StateMachine::restore`", read)?.map_err(|error| with_causes(&error))
+}
+
 impl Applier {
     fn without_node(machine: Box<dyn Machine>) -> Applier {
         let options = Options::new(NodeId(1));
@@ -165,8 +172,9 @@ impl Applier {
         Applier::new(machine, version, options.divergence_check_entries, shared)
     }
 
-    /// Restores the snapshot, and applies the later entries. Also returns the snapshot's last index.
-    fn try_data(&mut self, data: &dyn Original) -> Result<(ProgramCheck, LogIndex), StorageError> {
+    /// Restores the snapshot, and applies the later entries. Returns whether a change is accepted, and the
+    /// snapshot's last index.
+    fn try_data(&mut self, data: &dyn Original) -> Result<(bool, LogIndex), StorageError> {
         let refused = |problem: &str| StorageError::refused(&data.place(), problem);
         let unreadable = |problem: String| {
             refused(&format!(
@@ -191,11 +199,17 @@ impl Applier {
             ProgramCheck::begin(data.baseline(), &log, self.machine.command_shapes(), acceptance)
                 .map_err(|problem| refused(&problem))?;
         self.check_program(&check);
+        let read = |first, last| ready(data.entries(first, last, STEP_BYTES));
+        let expected =
+            futures::FutureExt::now_or_never(Expected::of(&log, LogIndex::ZERO, acceptance, read))
+                .ok_or(StorageError::Stopped)??;
+        if expected.last_check.is_none() && check.confirmed.is_none() {
+            tracing::warn!("{NO_RECORD}");
+        }
+        self.expect(owner.identity.node, expected);
         if let Some(image) = image {
-            let meta = image.meta().clone();
-            let last = meta.last;
-            let loaded = self.try_image(meta, &mut BufReader::new(image));
-            loaded
+            let last = image.meta().last;
+            try_reading(|| self.read_image(image))
                 .map_err(|problem| unreadable(format!("the snapshot up to {last}: {problem}")))?;
         }
         let snapshot_index = self.applied.index;
@@ -208,16 +222,7 @@ impl Applier {
                 entries.ok_or_else(|| refused("its log has changed; try a backup of it"))?;
             self.try_entries(entries).map_err(unreadable)?;
         }
-        Ok((check, snapshot_index))
-    }
-
-    fn try_image(&mut self, meta: SnapshotMeta, image: &mut dyn Read) -> Result<(), String> {
-        let describe = |error: io::Error| with_causes(&error);
-        let (header, sessions) = read_state(image, self.own_version).map_err(describe)?;
-        let restore = || self.restore_machine(meta.last, header.version, image);
-        catch("`StateMachine::restore`", restore)?.map_err(describe)?;
-        self.set_state(meta, header, sessions);
-        Ok(())
+        Ok((check.is_accepted, snapshot_index))
     }
 
     fn try_entries(&mut self, entries: Vec<Entry>) -> Result<(), String> {
@@ -239,7 +244,7 @@ impl Applier {
             catch("`StateMachine::snapshot`", || self.freeze().write_to(&mut image, true))?;
         written.map_err(|error| with_causes(&error))?.map_err(|reason| reason.to_string())?;
         let (meta, _) = self.position();
-        self.try_image(meta, &mut image.as_slice())?;
+        try_reading(|| self.read_state(meta, &mut image.as_slice()))?;
         // The head of the image depends on the responses, so the checksum leaves it out.
         let mut rest = image.as_slice();
         read_state(&mut rest, self.own_version).map_err(|error| with_causes(&error))?;

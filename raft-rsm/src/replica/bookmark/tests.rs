@@ -24,6 +24,7 @@ fn position(last: EntryId, incarnation: u64) -> (SnapshotMeta, ImageHeader) {
         skipped: 0,
         time: Duration::ZERO,
         checksum: None,
+        provenance: Default::default(),
     };
     (SnapshotMeta::new(last, voter(incarnation)), header)
 }

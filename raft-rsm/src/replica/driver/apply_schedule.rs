@@ -72,7 +72,7 @@ impl ApplySchedule {
         }
         let Some(commits) = &mut self.commits else { return };
         // If the state proves wrong, the database must still be as the previous program has left it.
-        if state.is_unchecked() {
+        if state.checks_replay() {
             return;
         }
         self.queue.set_durable(durable());
@@ -139,7 +139,7 @@ impl ApplySchedule {
 
     pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {
         let mut start_at = if self.has_entries { self.start_at } else { Duration::MAX };
-        if let Some(commits) = self.commits.as_ref().filter(|_| !state.is_unchecked()) {
+        if let Some(commits) = self.commits.as_ref().filter(|_| !state.checks_replay()) {
             start_at = start_at.min(commits.next_deadline(state, self.queue.awaits_commit()));
             start_at = start_at.min(commits.scrubs.next_deadline());
             if self.is_started {

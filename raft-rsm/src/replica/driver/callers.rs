@@ -22,6 +22,7 @@ use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Read, ReadId};
 
 use self::queries::Queries;
 use self::waiters::Waiters;
+use super::requests::redirection;
 use super::state::State;
 use crate::error::{
     ConfirmError, MembershipError, QueryError, SnapshotError, TransferError, Uncertain,
@@ -221,7 +222,7 @@ impl Callers {
     }
 
     /// Sends an answer of the applier to its caller, unless the caller has timed out.
-    pub(super) fn answer(&mut self, answer: Answer) {
+    pub(super) fn answer(&mut self, answer: Answer, state: &State) {
         match answer {
             Answer::Entry(index, result) => match (self.committed.take_up_to(index), result) {
                 (Some(caller), Ok(output)) => caller.deliver(output),
@@ -229,6 +230,7 @@ impl Callers {
                 (None, _) => {}
             },
             Answer::Query(id, output) => self.queries.answer(id, output),
+            Answer::Outvoted(id) => self.queries.fail_one(id, redirection(state)),
         }
     }
 

@@ -5,7 +5,6 @@ use std::task::Context;
 
 use raft_core::{Effects, LogIndex, SendSnapshot};
 
-use super::requests::redirection;
 use super::state::Action;
 use super::{Driver, Lists};
 use crate::error::StopReason;
@@ -147,9 +146,7 @@ impl Driver {
         // `Node::handed_out` cannot replace `queued` here: it includes a received snapshot before
         // the applier is told to restore that snapshot.
         let ready = callers.queries.ready(state.queued);
-        if state.is_outvoted {
-            callers.queries.fail(ready, &redirection(state));
-        } else if !ready.is_empty() {
+        if !ready.is_empty() {
             self.meter.confirmed(&ready, state.now);
             let (backpressure, mut driver) = self.backpressure();
             backpressure.add_queries(ready, &mut driver);

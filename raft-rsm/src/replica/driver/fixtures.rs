@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
-use raft_core::{Configuration, Effects, Input, LogIndex, Node, NodeId, Restored, Role};
+use raft_core::{Configuration, Effects, Input, Node, NodeId, Restored, Role};
 
 use super::Stored;
 use super::duties::{Duties, MachineVersions};
@@ -12,11 +12,7 @@ use super::state::{Action, State};
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::peer_message::PeerMessage;
 use crate::options::Options;
-use crate::replica::checksum::ChecksumPoint;
-use crate::replica::program_check::ProgramCheck;
 use crate::replica::responder::Responder;
-use crate::storage::baseline::Baseline;
-use crate::user_types::shape::CommandShapes;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -108,24 +104,6 @@ pub(crate) fn sent(state: &mut State) -> Vec<(u64, PeerMessage)> {
         Some((to, message))
     };
     state.actions.drain(..).filter_map(message).collect()
-}
-
-pub(crate) fn point(index: u64, checksum: u32) -> ChecksumPoint {
-    ChecksumPoint { index: LogIndex(index), checksum }
-}
-
-/// The check of a node that has found `baseline` at its start.
-pub(crate) fn program_check(baseline: Baseline) -> Box<ProgramCheck> {
-    Box::new(ProgramCheck {
-        baseline,
-        was_found: true,
-        is_accepted: false,
-        accepted_for: Duration::ZERO,
-        commands: CommandShapes::default(),
-        command_change: None,
-        dropped: None,
-        how_to_accept: String::new(),
-    })
 }
 
 pub(crate) fn command(bytes: usize) -> Draft {

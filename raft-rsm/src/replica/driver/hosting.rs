@@ -18,17 +18,19 @@ use futures::future::BoxFuture;
 use raft_core::NodeId;
 
 pub(crate) use self::pass::{DutyTimers, Pass};
+use super::CheckBudget;
 use super::state::State;
 use crate::Options;
 use crate::replica::intake::{Batch, Intake};
 use crate::sync::{Pace, Permits};
 
-/// The host-wide limits on sending snapshots and on checking databases, which all replicas share.
+/// The host-wide limits on sending snapshots, on checking databases and on checks, which all replicas share.
 pub(crate) struct SnapshotLimits {
     pub(crate) pace: Arc<Pace>,
     /// Limits the number of concurrent transfers, like a semaphore. Each transfer holds one permit.
     pub(crate) senders: Arc<Permits>,
     pub(crate) scrub_pace: Arc<Pace>,
+    pub(crate) check_budget: Arc<CheckBudget>,
 }
 
 /// The decisions of a host that the driver and its duties follow.

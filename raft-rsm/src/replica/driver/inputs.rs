@@ -136,10 +136,11 @@ impl Driver {
                 }
                 self.applied(last, summary);
             }
-            Report::Checksum(point) => duties.checksum_computed(point, state)?,
-            Report::Responses { id, checksum } => duties.responses_computed(id, checksum),
-            Report::DependsOnOrder(index) => duties.depends_on_order(index),
-            Report::StateShapes(last, shapes) => duties.state_traced(last, shapes),
+            Report::Checked(checked) => duties.checked(*checked, state),
+            Report::Hashed(hashed) => {
+                duties.state_hashed(hashed.pause, state);
+                self.applying.push(Work::Hashed(hashed));
+            }
             Report::Restored { last, image_bytes, summary } => {
                 duties.restored(last, image_bytes, state);
                 self.applied(last, summary);
@@ -174,8 +175,9 @@ impl Driver {
 
     fn applied(&mut self, last: EntryId, summary: Summary) {
         let index = last.index;
-        let Summary { time, has_new_time, due, usage, version, library_version, checksum, .. } =
-            summary;
+        let Summary {
+            time, has_new_time, due, usage, version, library_version, last_command, ..
+        } = summary;
         let state = &mut self.state;
         if version > state.in_force.machine {
             tracing::info!(node = %state.node.id(), version, "a version of the state machine is in force");
@@ -191,7 +193,7 @@ impl Driver {
         }
         state.clock.told(time, due);
         state.applied = state.applied.max(index);
-        self.duties.applied(last, checksum);
+        self.duties.applied(last_command, state);
         state.node.step(Input::Applied(index));
     }
 
@@ -284,17 +286,17 @@ impl Driver {
         }
         if is_admitted {
             match packet {
-                Packet::Raft(envelope) => self.take_message(envelope),
+                Packet::Raft(envelope) => self.take_message(envelope)?,
                 Packet::SnapshotChunk(chunk) => self.take_chunk(chunk),
                 Packet::SnapshotResponse(response) => self.duties.snapshot_answered(response),
-                Packet::Peer { message, .. } => self.take_peer_message(from, message)?,
+                Packet::Peer { message, .. } => self.take_peer_message(from, message),
                 Packet::Host { .. } => self.state.refused.packets_senseless += 1,
             }
         }
         Ok(())
     }
 
-    fn take_message(&mut self, envelope: Envelope) {
+    fn take_message(&mut self, envelope: Envelope) -> Result<(), StopReason> {
         let state = &mut self.state;
         let duties = &mut self.duties;
         let Envelope { from, incarnation, term, .. } = envelope;
@@ -323,19 +325,24 @@ impl Driver {
             state.lone_writes.read_arrived(state.now);
         }
         state.node.step(Input::Receive(envelope));
+        if let Some(lost) = state.node.lost_by_leader() {
+            let (first, last) = lost.into_inner();
+            return Err(StopReason::Contradicted { leader: from, first, last });
+        }
         if is_of_leader && term == state.node.term() && state.node.leader() == Some(from) {
             state.clock.heard(term, state.now);
             duties.leader_heard(from, incarnation, is_round, state);
         }
+        Ok(())
     }
 
-    fn take_peer_message(&mut self, from: NodeId, message: PeerMessage) -> Result<(), StopReason> {
+    fn take_peer_message(&mut self, from: NodeId, message: PeerMessage) {
         if message == PeerMessage::Resend && self.state.leads() {
             // The follower asks for entries that it has dropped. `Input::Disconnected` makes the core
             // retransmit all entries that this follower has not acknowledged.
             self.state.node.step(Input::Disconnected(from));
         }
-        self.duties.take_peer_message(from, message, self.hosting.as_deref(), &mut self.state)
+        self.duties.take_peer_message(from, message, self.hosting.as_deref(), &mut self.state);
     }
 
     fn take_chunk(&mut self, chunk: SnapshotChunk) {

@@ -36,10 +36,6 @@ use crate::{Runtime, Storage, Transport};
 /// On a host, an applier gives its thread to the other replicas after this time.
 const APPLY_SLICE: Duration = Duration::from_millis(10);
 
-/// How long a diverged node keeps its transport, whose shutdown may drop queued packets. The other members learn
-/// only from the node's last checksum that it was outvoted.
-const LINGER: Duration = Duration::from_millis(200);
-
 /// The objects through which a driver performs I/O.
 pub(crate) struct Parts {
     pub(crate) storage: Arc<dyn Storage>,
@@ -225,13 +221,11 @@ impl Io {
     }
 
     pub(super) fn save_baseline(&self, baseline: Box<Baseline>) {
-        if let Some(file) = self.baseline.clone()
-            && file.queue(baseline)
-        {
+        if let Some(file) = self.baseline.clone() {
             // The storage keeps the data directory locked.
             let storage = Arc::clone(&self.storage);
             self.tasks.spawn_job(Job::Baseline, move || {
-                file.write_queued();
+                file.store(&baseline);
                 drop(storage);
             });
         }
@@ -416,13 +410,8 @@ impl Io {
         if skips_write {
             self.write = MaybeDone::Gone;
         }
-        let has_diverged = matches!(reason, StopReason::Diverged { .. });
-        let linger = has_diverged.then(|| self.tasks.runtime.sleep(LINGER.min(timeout / 2)));
         let timeout = self.tasks.runtime.sleep(timeout);
         let ended = async {
-            if let Some(linger) = linger {
-                linger.await;
-            }
             self.transport.shutdown().await;
             // No caller waits for these results.
             if let MaybeDone::Future(write) = &mut self.write

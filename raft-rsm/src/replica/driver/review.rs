@@ -19,7 +19,6 @@ use raft_core::{AppendOutcome, Configuration, Message, NodeId, Role, Term};
 
 use super::Driver;
 use super::state::{State, VersionsInForce};
-use crate::error::StopReason;
 
 /// The values that even routine inputs can change. Whenever one of these values changes, the duties must run.
 #[derive(Debug, PartialEq)]
@@ -34,7 +33,7 @@ pub(super) struct Facts {
     in_force: VersionsInForce,
     is_founded: bool,
     has_files: bool,
-    is_unchecked: bool,
+    checks_replay: bool,
     commit_waits: bool,
 }
 
@@ -58,7 +57,7 @@ impl Facts {
             in_force: state.in_force,
             is_founded: state.is_founded,
             has_files: state.has_files,
-            is_unchecked: state.is_unchecked(),
+            checks_replay: state.checks_replay(),
             commit_waits,
         }
     }
@@ -94,16 +93,14 @@ impl Driver {
         is_needed
     }
 
-    pub(super) fn review(&mut self) -> Result<(), StopReason> {
+    pub(super) fn review(&mut self) {
         // A duty may change the facts or the configuration after another duty has run. Both are taken before
         // the duties, so that such a change causes another review.
         let facts = self.facts();
         let configuration = self.state.node.configuration().clone();
         self.duties.run_each_second(|| self.io.transport.tls_status(), &self.state);
-        self.duties.compare_states(&mut self.state)?;
         self.duties.run(&mut self.state, &mut self.callers, self.io.chunks(), facts.commit_waits);
         self.reviewed = Some(Reviewed { facts, configuration });
-        Ok(())
     }
 
     fn facts(&self) -> Facts {
@@ -120,7 +117,7 @@ impl Driver {
         };
         let before = effects(self);
         let deadline = self.duties.next_deadline();
-        assert_eq!(self.review(), Ok(()), "a step has missed a reason to stop");
+        self.review();
         self.duties.follow_configuration(&mut self.state);
         let actions = &self.state.actions;
         assert_eq!(before, effects(self), "a step has skipped the work of a duty: {actions:?}");

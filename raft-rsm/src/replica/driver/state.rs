@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_core::{EntryId, LogIndex, Member, Node, NodeId, Role, Term};
 
+use super::CheckBudget;
 use super::date_clock::DateClock;
 use super::hosting::Settings;
 use super::log_clock::LogClock;
@@ -42,9 +43,9 @@ pub(crate) struct State {
     pub(crate) applied: LogIndex,
     /// The commit index at the start of the node. It is not below `checks_until`.
     pub(super) replays_until: LogIndex,
-    /// The applier may still refuse the replay up to this index: see `applier/replay.rs`.
+    /// The applier compares the replay with the first run up to this index: see `applier/checks.rs`.
     pub(super) checks_until: LogIndex,
-    /// Whether a majority has outvoted this node, which has not agreed with it since: see `duties/divergence.rs`.
+    /// Whether this node differs from the latest record in the log.
     pub(super) is_outvoted: bool,
     /// The latest term in which this node, as the leader, has applied an entry of that term.
     pub(super) up_to_date_in: Option<Term>,
@@ -65,6 +66,8 @@ pub(crate) struct State {
     pub(super) has_files: bool,
     /// The latest decisions of the host. A single node keeps [`Settings::SINGLE_NODE`].
     pub(crate) settings: Settings,
+    /// Is set on a host.
+    pub(super) check_budget: Option<Arc<CheckBudget>>,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this pass starts.
     pub(super) actions: Vec<Action>,
@@ -136,6 +139,7 @@ impl State {
             is_machine_behind: false,
             has_files: true,
             settings: Settings::SINGLE_NODE,
+            check_budget: None,
             refused: Refused::default(),
             actions: Vec::new(),
         }
@@ -209,13 +213,24 @@ impl State {
         self.queued > self.node.durable()
     }
 
+    /// Whether the program may still be refused, so that the node must not store its state.
     pub(super) fn checks_replay(&self) -> bool {
         self.applied < self.checks_until
     }
 
-    /// Whether the machine's state may be wrong, so that the node must neither store it nor send its checksums.
-    pub(super) fn is_unchecked(&self) -> bool {
-        self.is_outvoted || self.checks_replay()
+    /// Whether this node takes part in the checks.
+    pub(super) fn compares_results(&self) -> bool {
+        self.in_force.library >= versions::LIBRARY_WITH_CHECKS
+            && self.options.divergence_check_entries > 0
+    }
+
+    /// Returns whether the voters for which `agrees` holds are a majority.
+    pub(super) fn is_majority(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
+        let members = self.node.configuration();
+        let has_majority = |set: &[Member]| {
+            set.is_empty() || 2 * set.iter().filter(|voter| agrees(voter.id)).count() > set.len()
+        };
+        has_majority(members.voters()) && has_majority(members.outgoing())
     }
 
     pub(super) fn is_member(&self, id: NodeId) -> bool {

@@ -137,10 +137,14 @@ fn sole_voter_answers_its_last_command_before_it_stops() {
     harness.pass(SECOND);
     assert_eq!(harness.propose().error(), Some(ProposeError::Stopped));
     let published = Arc::clone(&harness.driver().io.handle().published);
-    harness.run_blocking_work();
-    let _ = harness.worker.poll(&mut Context::from_waker(Waker::noop()));
+    // It also writes a check, and the record of that check.
+    let has_stopped = (0..10).any(|_| {
+        harness.run_blocking_work();
+        let _ = harness.worker.poll(&mut Context::from_waker(Waker::noop()));
+        !published.read(|status| status.running)
+    });
     assert_matches!(last.result(), Some(Ok(_)));
-    assert!(!published.read(|status| status.running));
+    assert!(has_stopped);
 }
 
 #[test]
@@ -198,11 +202,11 @@ fn applier_wakes_the_driver_for_answers_and_reports() {
 fn status_shows_an_entry_before_its_caller_is_answered() {
     let mut harness = Harness::new();
     let mut receipts = [harness.propose(), harness.propose()];
+    let last = harness.driver().state.node.last().index;
     harness.run_blocking_work();
     harness.poll();
     assert!(receipts.iter_mut().all(|receipt| receipt.result().is_some()));
-    let driver = harness.driver();
-    assert_eq!(driver.io.handle().status().applied, driver.state.node.last().index);
+    assert_eq!(harness.driver().io.handle().status().applied, last);
 }
 
 #[test]

@@ -21,8 +21,9 @@ impl Acceptance {
         used: Option<Accepted>,
         remedy: &str,
     ) -> Result<Option<Accepted>, String> {
-        if let Some(value) = self.valid_value(used) {
-            return Ok(Some(Accepted { value, agreed_at: None }));
+        let used = used.map_or(0, |it| it.value);
+        if let Some(value) = self.unused_value(used) {
+            return Ok(Some(Accepted::new(value)));
         }
         let Some(place) = own.changes_since(stored).misread else { return Ok(None) };
         let accept = self.advice(used);

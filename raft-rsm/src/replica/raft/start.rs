@@ -23,7 +23,7 @@ use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, was_member};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::{Batch, Completion};
 use crate::replica::machine::Machine;
-use crate::replica::program_check::{Acceptance, ProgramCheck};
+use crate::replica::program_check::{Acceptance, Expected, ProgramCheck};
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
 use crate::replica::wait::{Wait, WaitKind};
@@ -31,11 +31,10 @@ use crate::replica::worker::{Worker, WorkerHandle};
 use crate::runtime::Job;
 use crate::storage::StorageError;
 use crate::storage::baseline::BaselineFile;
+use crate::storage::export::STEP_BYTES;
 use crate::sync::Watcher;
 use crate::user_types::shape::CommandShapes;
 use crate::{Runtime, TlsStatus, versions, witness};
-
-const NO_BASELINE: &str = "accept_change needs a node with a data directory of its own";
 
 /// A replica that has a handle, but no driver yet. If this value is dropped before the driver runs,
 /// the handle reports that the replica has stopped.
@@ -171,21 +170,18 @@ impl Starting {
         if options.witness {
             // A witness has no responses to compare. It may still share its options with the full nodes.
             baseline = None;
-            options.accept_change = None;
             options.divergence_check_entries = 0;
         }
         let is_new = !has_entries(restored.terms.last().index) && restored.snapshot.is_none();
         let is_unused = is_new && lost.is_none();
+        let acceptance = Acceptance::new(options.accept_change, runtime.wall_time());
         let (check, service) = match &baseline {
             Some(file) => {
                 let program = (machine.machine.service(), machine.machine.command_shapes());
                 let (check, service) =
-                    check_program(file, program, is_unused, &mut restored, &options, &*runtime)
+                    check_program(file, program, is_unused, &restored, acceptance, &*runtime)
                         .await?;
                 (Some(check), service)
-            }
-            None if options.accept_change.is_some() => {
-                return Err(StartError::Options(NO_BASELINE));
             }
             None => (None, None),
         };
@@ -212,6 +208,14 @@ impl Starting {
             true => Some(program.clone()),
             false => is_new.then(|| program.only_migrations()),
         };
+        let mut stored = Stored { snapshot, database, location, check, ..Stored::default() };
+        if !options.witness {
+            let read = |first, last| storage.read(first, last, STEP_BYTES);
+            stored.expected =
+                Expected::of(&restored, stored.state_index(), acceptance, read).await?;
+        }
+        // The stored commit index can lag. With this one, the node checks its state without a leader.
+        restored.hard_state.commit = restored.hard_state.commit.max(stored.checks_until());
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
@@ -244,7 +248,8 @@ impl Starting {
             validator,
             backups,
             dials: Default::default(),
-            migrations: program.migrations.into(),
+            migrations: (!program.migrations.is_empty())
+                .then(|| Box::new(program.only_migrations())),
             has_refused_forward: false.into(),
         };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
@@ -254,15 +259,13 @@ impl Starting {
         let (permission, shared_limits) = prepared.unzip();
         let parts = Parts { storage, files, transport, connector, runtime: Arc::clone(&runtime) };
         let stored = Stored {
-            snapshot,
-            database,
-            location,
             free_bytes,
             was_member,
             known_voter: self.known_voter,
-            check,
             program: compared.filter(Program::is_identifiable).map(Arc::new),
             scrub_pace: shared_limits.as_ref().map(|it| Arc::clone(&it.scrub_pace)),
+            check_budget: shared_limits.as_ref().map(|it| Arc::clone(&it.check_budget)),
+            ..stored
         };
         let mut io = Io::new(parts, stop, &options, shared_limits);
         io.baseline = baseline;
@@ -285,23 +288,17 @@ async fn check_program(
     file: &Arc<BaselineFile>,
     (name, commands): (Option<&'static str>, CommandShapes),
     is_unused: bool,
-    log: &mut Restored,
-    options: &Options,
+    log: &Restored,
+    acceptance: Acceptance,
     runtime: &dyn Runtime,
 ) -> Result<(Box<ProgramCheck>, Option<String>), StorageError> {
     let own = log.incarnation;
     let reader = Arc::clone(file);
-    let own_commands = commands.clone();
-    let read = move || reader.claim(name, own_commands, is_unused).map(|it| (it, reader.read(own)));
+    let read = move || reader.claim(name, is_unused).map(|it| (it, reader.read(own)));
     let read = Job::Baseline.run(runtime, read).await;
     let (service, found) = read.map_err(|why| StorageError::unfinished(&file.dir, why))??;
-    let acceptance = Acceptance::new(options.accept_change, runtime.wall_time());
-    let mut check = ProgramCheck::begin(found, log, commands, acceptance)
+    let check = ProgramCheck::begin(found, log, commands, acceptance)
         .map_err(|problem| StorageError::refused(&file.dir, problem))?;
-    if options.divergence_check_entries == 0 {
-        check.ignore_responses();
-    }
-    check.raise_commit(log);
     Ok((Box::new(check), service))
 }
 

@@ -43,7 +43,7 @@ impl Empty {
             incarnation: own.incarnation,
             list: own.list.default_id(),
             pinned: own.pinned,
-            program: own.program.reported_at(FIRST),
+            program: own.program.reported_at(FIRST, 0),
         }
     }
 }
@@ -136,9 +136,13 @@ mod tests {
 
     #[test]
     fn first_form_of_the_answer_has_no_program() {
-        let program =
-            Program { service: Some("apples".to_owned()), migrations: Vec::new(), commands: None };
-        let empty = Empty { program: program.reported_at(FIRST), ..EMPTY };
+        let program = Program {
+            service: Some("apples".to_owned()),
+            migrations: Vec::new(),
+            commands: None,
+            ..Program::default()
+        };
+        let empty = Empty { program: program.reported_at(FIRST, 0), ..EMPTY };
         let first = protocol::encode_response(Ok(&(EMPTY.incarnation, EMPTY.list, EMPTY.pinned)));
         assert_eq!(protocol::encode_response(Ok(&empty)), first);
     }

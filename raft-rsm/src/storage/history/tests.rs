@@ -139,6 +139,7 @@ fn dates_follow_the_snapshot_and_each_correction() {
                     skipped: 0,
                     time,
                     checksum: None,
+                    provenance: Default::default(),
                 },
             )
         });

@@ -162,7 +162,7 @@ impl<'a, M: StateMachine> Run<'a, M> {
 
     fn reader_shows_latest(&self) -> bool {
         self.reader.as_ref().is_none_or(|reader| {
-            let answer = reader((self.check.query)(), context(self.applied).time);
+            let answer = reader((self.check.query)(), context(self.applied, M::version()).time);
             postcard::to_stdvec(&answer).as_ref() == Ok(&self.latest().1)
         })
     }

@@ -117,3 +117,19 @@ fn form_never_changes() {
     let map = BTreeMap::from([("bolt", 1_u64), ("a longer name", u64::MAX)]);
     assert_eq!(canonical(&map), [2, 172, 254, 55, 8, 80, 194, 25, 18]);
 }
+
+#[test]
+fn hash_of_a_large_state_depends_on_each_item_but_not_on_the_order_of_a_table() {
+    let hash = |changed: u32| {
+        let list = Vec::from_iter((0..50_000).map(|it| it + u32::from(it == changed)));
+        let table: HashMap<u32, u32> = (0..).zip(list.iter().copied()).collect();
+        [super::hash_of(&list).unwrap(), super::hash_of(&table).unwrap()]
+    };
+    let bytes = vec![200_u8; 50_000];
+    assert_eq!(super::hash_of(&bytes), super::hash_of(&bytes::Bytes::from(bytes)));
+    let unchanged = hash(u32::MAX);
+    assert_eq!(hash(u32::MAX), unchanged);
+    for changed in [0, 25_000, 49_999] {
+        assert!(hash(changed).iter().zip(unchanged).all(|(one, other)| *one != other), "{changed}");
+    }
+}

@@ -33,6 +33,7 @@ pub(crate) struct TypesDigest(pub(crate) u64);
 pub(crate) struct MachineShapes {
     commands: ExchangeShapes,
     queries: ExchangeShapes,
+    has_name: bool,
 }
 
 pub(crate) struct ExchangeShapes {
@@ -54,6 +55,7 @@ impl MachineShapes {
         MachineShapes::cached((TypeId::of::<M>(), M::version()), |version| MachineShapes {
             commands: ExchangeShapes::of::<M::Command, M::Response>(version),
             queries: ExchangeShapes::of::<M::Query, M::Answer>(version),
+            has_name: M::service_name().is_some(),
         })
     }
 
@@ -76,6 +78,24 @@ impl MachineShapes {
         postcard::to_allocvec(&self.commands.pair.request).unwrap_or_default()
     }
 
+    /// Says how a node with the `encoded` shapes would misread this client's request, or the client the node's
+    /// result. Shapes that do not decode count as unknown.
+    pub(crate) fn misreading(&self, exchange: Exchange, encoded: &[u8]) -> Option<String> {
+        let own = &self.of_exchange(exchange).pair;
+        let node: Pair = postcard::from_bytes(encoded).unwrap_or_default();
+        // If the client has a name, the node compares that instead.
+        let foreign = || own.request.foreign_to(&node.request).filter(|_| !self.has_name);
+        let by_node = node.request.compare_with(&own.request, Subject::Messages).misread;
+        let (reader, place) = match by_node.or_else(foreign) {
+            Some(place) => ("the node would misread the request", place),
+            None => (
+                "the client would misread the result",
+                own.result.compare_with(&node.result, Subject::Messages).misread?,
+            ),
+        };
+        Some(format!("{reader}: {place}"))
+    }
+
     pub(crate) fn of_exchange(&self, exchange: Exchange) -> &ExchangeShapes {
         match exchange {
             Exchange::Command => &self.commands,
@@ -96,20 +116,5 @@ impl ExchangeShapes {
         let digest = TypesDigest(hash(shapes.unwrap_or_default().into_iter().map(u64::from)));
         let encoded = postcard::to_allocvec(&pair).ok().filter(|it| it.len() <= ENCODED_BYTES_MAX);
         ExchangeShapes { digest, encoded: encoded.unwrap_or_default(), pair }
-    }
-
-    /// Says how a node with the `encoded` shapes would misread this client's request, or the client the node's
-    /// result. Shapes that do not decode count as unknown.
-    pub(crate) fn misreading(&self, encoded: &[u8]) -> Option<String> {
-        let node: Pair = postcard::from_bytes(encoded).unwrap_or_default();
-        let by_node = node.request.compare_with(&self.pair.request, Subject::Messages).misread;
-        let (reader, place) = match by_node {
-            Some(place) => ("the node would misread the request", place),
-            None => (
-                "the client would misread the result",
-                self.pair.result.compare_with(&node.result, Subject::Messages).misread?,
-            ),
-        };
-        Some(format!("{reader}: {place}"))
     }
 }

@@ -62,7 +62,8 @@ impl DroppedFields {
 
 /// Calls `read`, and also returns the keys that it has skipped on this thread. An outer call gets them too.
 pub(super) fn collect<T>(read: impl FnOnce() -> T) -> (T, Vec<String>) {
-    let (result, keys) = scoped(&SKIPPED, Vec::new(), read);
+    let (result, keys) = scoped(&SKIPPED, Some(Vec::new()), read);
+    let keys = keys.unwrap_or_default();
     keys.iter().for_each(|key| note(key));
     (result, keys)
 }

@@ -17,8 +17,8 @@ use super::graph::{Kind, Node, Part};
 use super::probe::Sampled;
 use super::text::shape_of;
 use super::*;
-use crate::versions::{from_bytes_in, read_in, to_bytes_in, write_in};
-use crate::{SelfDescribing, Since, checked_snapshot_of, restore_into};
+use crate::versions::{from_bytes_in, read_in, to_bytes_in};
+use crate::{SelfDescribing, Since, restore_into};
 
 macro_rules! types {
     ($($item:item)*) => { $(#[derive(Deserialize)] $item)* };
@@ -316,7 +316,8 @@ fn stored_shapes_keep_their_bytes() {
         b"\x07\x03\x0c\0\x01\0\x01\x01\x0c\x05Cheap\x01\x01\x05price\x01\x02\x03\x20\0\0";
     assert_eq!(from_bytes_in(1, commands), Ok(CommandShapes::of::<Cheap>(7)));
     let state = b"\x01\x02\x0c\0\x01\0\x01\x01\x03\x20\0\0\x01\x01\x8d\xdf\x8b\x90\x0d\x01\0";
-    assert_eq!(from_bytes_in(1, state), Ok(written(&0_u32).1));
+    let shapes = from_bytes_in::<StateShapes>(1, state).unwrap();
+    assert_eq!(StateTypes::from(shapes).shapes, image_of::<u32>(&[]).1.shapes);
 }
 
 /// Returns a graph that may have cycles, indexes out of range, and parts that do not fit their kind.
@@ -344,37 +345,30 @@ test_support::properties! {
     }
 }
 
-type Image = (Vec<u8>, StateShapes);
-
-fn section<T: Serialize + DeserializeOwned + Clone + Send + 'static>(state: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    write_in(1, || checked_snapshot_of(state).write_to(&mut bytes)).0.unwrap();
-    bytes
-}
-
-fn written<T: Serialize + DeserializeOwned + Clone + Send + 'static>(state: &T) -> Image {
-    while_writing(|| section(state))
-}
+type Image = (Vec<u8>, StateTypes);
 
 fn restore<T: DeserializeOwned + Default>(mut bytes: &[u8]) -> io::Result<T> {
     let mut state = T::default();
     read_in(1, || restore_into(&mut state, &mut bytes)).map(|()| state)
 }
 
-fn error_of<T: DeserializeOwned + Default>((bytes, shapes): &Image) -> Option<String> {
-    while_reading(shapes, "go back", || restore::<T>(bytes)).0.err().map(|error| error.to_string())
+fn error_of<T: DeserializeOwned + Default>((bytes, shape): &Image) -> Option<String> {
+    while_reading(shape.clone(), "go back", || restore::<T>(bytes))
+        .err()
+        .map(|error| error.to_string())
 }
 
-/// Returns an image of an earlier release after its first restore.
-fn adopted<T: DeserializeOwned + Default>(bytes: &[u8]) -> Image {
-    let (_, shapes) = while_reading(&StateShapes::default(), "", || restore::<T>(bytes).unwrap());
-    (bytes.to_vec(), shapes)
+fn image_of<T: DeserializeOwned>(bytes: &[u8]) -> Image {
+    (
+        bytes.to_vec(),
+        StateTypes { shapes: vec![images::StateShape::of(Traceable::of::<T>())], is_whole: true },
+    )
 }
 
 #[test]
 fn misread_image_keeps_the_state_and_allows_a_fallback() {
-    let (bytes, stored) = written(&5000_u32);
-    let ((), read) = while_reading(&stored, "go back", || {
+    let (bytes, stored) = image_of::<u32>(&to_bytes_in(1, &5000_u32).unwrap());
+    while_reading(stored, "go back", || {
         let mut state = 7_i32;
         let error = restore_into(&mut state, &mut &bytes[..]).unwrap_err();
         assert_eq!(
@@ -382,15 +376,15 @@ fn misread_image_keeps_the_state_and_allows_a_fallback() {
             "a stored value of type `u32` would be read as `i32`; go back"
         );
         assert_eq!(state, 7);
-        assert_eq!(restore::<u32>(&bytes).unwrap(), 5000);
-    });
-    assert_eq!(read, stored);
+        restore::<u32>(&bytes).map(|state| assert_eq!(state, 5000))
+    })
+    .unwrap();
     assert_eq!(restore::<i32>(&bytes).unwrap(), 2500, "no check outside the scope");
 }
 
 #[test]
 fn image_is_compared_in_its_version() {
-    let image = adopted::<Vec<Sale>>(&[1, 50, 5]);
+    let image = image_of::<Vec<Sale>>(&[1, 50, 5]);
     assert_eq!(error_of::<Vec<Marked>>(&image), None);
     assert_says(error_of::<Vec<Swapped>>(&image).as_deref(), "as `fee`; go back");
     assert_says(error_of::<Vec<Middle>>(&image).as_deref(), "`Middle.tax` was added without");
@@ -398,34 +392,33 @@ fn image_is_compared_in_its_version() {
 
 #[test]
 fn early_error_in_a_long_image_is_explained() {
-    let image = adopted::<Vec<u32>>(&to_bytes_in(1, &vec![u32::MAX; 10_000]).unwrap());
+    let image = image_of::<Vec<u32>>(&to_bytes_in(1, &vec![u32::MAX; 10_000]).unwrap());
     assert_says(error_of::<Vec<u16>>(&image).as_deref(), "`u32` would be read as `u16`");
 }
 
 /// This is how the removal of `skip_deserializing` looks after a refused snapshot.
 #[test]
 fn field_may_be_added_to_a_struct_that_the_image_lacks() {
-    assert_eq!(error_of::<(u32, Vec<Middle>)>(&adopted::<(u32, Vec<Sale>)>(&[7, 0])), None);
+    assert_eq!(error_of::<(u32, Vec<Middle>)>(&image_of::<(u32, Vec<Sale>)>(&[7, 0])), None);
 }
 
 #[test]
-fn sections_with_equal_bytes_or_written_by_hand_pass() {
-    let (sections, stored) = while_writing(|| [section(&2_u32), section(&1_i32), section(&0_u32)]);
-    assert_eq!(sections, [[2], [2], [0]]);
-    while_reading(&stored, "", || {
-        restore::<u8>(&[0]).unwrap();
-        restore::<u8>(&[9]).unwrap();
-        restore::<u8>(&[2]).unwrap_err();
-        restore::<i32>(&[2]).unwrap();
-        restore::<u32>(&[2]).unwrap();
-        restore::<u8>(&[2]).unwrap();
-    });
+fn image_with_parts_is_refused_only_if_a_stored_type_is_not_read() {
+    let shapes = [image_of::<u32>(&[]).1.shapes, image_of::<i32>(&[]).1.shapes].concat();
+    let read = |last: fn() -> io::Result<()>| {
+        while_reading(StateTypes { shapes: shapes.clone(), is_whole: false }, "", || {
+            // The program has written the first part by hand.
+            restore::<u8>(&[2]).and(restore::<u64>(&[2])).and(last())
+        })
+    };
+    read(|| restore::<i32>(&[2]).map(drop)).unwrap();
+    read(|| restore::<f32>(&[2; 4]).map(drop)).unwrap_err();
 }
 
 #[test]
 fn image_with_values_of_a_dropped_field_is_refused() {
     let image = |value: Value| {
-        adopted::<Vec<Wrapped<Tipped>>>(&to_bytes_in(1, &vec![Wrapped::new(value)]).unwrap())
+        image_of::<Vec<Wrapped<Tipped>>>(&to_bytes_in(1, &vec![Wrapped::new(value)]).unwrap())
     };
     let tipped = image(serde_json::json!({"price": 1, "tip": 2}));
     let removed = error_of::<Vec<Wrapped<Cheap>>>(&tipped);
@@ -449,7 +442,7 @@ fn dropped_field_or_skipped_key_alone_passes() {
     }
     // No type reads the key `total`, as with `skip_deserializing`.
     let stored = vec![Wrapped::new(serde_json::json!({"price": 1, "total": 2}))];
-    let image = adopted::<Vec<Wrapped<Optional>>>(&to_bytes_in(1, &stored).unwrap());
+    let image = image_of::<Vec<Wrapped<Optional>>>(&to_bytes_in(1, &stored).unwrap());
     assert_eq!(error_of::<Vec<Wrapped<Optional>>>(&image), None);
     let (error, skipped) = skipped_keys(|| error_of::<Vec<Wrapped<Cheap>>>(&image));
     assert_eq!(error, None);

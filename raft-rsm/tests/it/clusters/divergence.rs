@@ -2,16 +2,16 @@
 
 use std::sync::atomic::Ordering;
 
-use raft_rsm::raft_core::{LogIndex, NodeId};
-use raft_rsm::{Options, StopReason};
+use raft_rsm::raft_core::NodeId;
+use raft_rsm::{Consistency, Options};
 use test_cluster::{Command, MemoryCluster, On};
 
 use crate::runtimes::on_each_runtime;
 
 on_each_runtime! {
     equal_replicas_keep_running
-    follower_that_diverges_from_the_majority_stops
-    leader_that_diverges_from_the_majority_stops
+    follower_that_diverges_from_the_majority_is_outvoted
+    leader_that_diverges_from_the_majority_is_outvoted
     two_diverged_replicas_report_and_keep_running
     divergence_is_found_after_snapshot_and_restart
     divergence_report_ends_when_replicas_are_equal
@@ -36,14 +36,12 @@ fn inc(cluster: &MemoryCluster, at: NodeId, times: u64) {
     }
 }
 
-/// Waits until the replica stops because it diverged. Returns the index of its first checksum that
-/// differed, and of the last one that agreed.
-fn diverges(cluster: &MemoryCluster, id: NodeId) -> (LogIndex, Option<LogIndex>) {
-    let reason = cluster.block_on(cluster.raft(id).stopped());
-    assert!(reason.to_string().contains("has diverged from the majority"), "{reason}");
-    let StopReason::Diverged { index, agreed, own, majority } = reason else { panic!("{reason}") };
-    assert_ne!(own, majority);
-    (index, agreed)
+/// Waits until all replicas list this one as outvoted, and checks that it answers nothing.
+fn diverges(cluster: &MemoryCluster, id: NodeId) {
+    let lists = |at: &NodeId| cluster.status(*at).outvoted == [id];
+    cluster.eventually("the verdict", || cluster.replicas.keys().all(lists));
+    assert!(cluster.block_on(cluster.raft(id).query_with((), Consistency::Stale)).is_err());
+    assert!(cluster.status(id).running);
 }
 
 fn equal_replicas_keep_running(runtime: On) {
@@ -57,20 +55,16 @@ fn equal_replicas_keep_running(runtime: On) {
     }
 }
 
-fn follower_that_diverges_from_the_majority_stops(runtime: On) {
+fn follower_that_diverges_from_the_majority_is_outvoted(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, often);
     let leader = cluster.leader();
     let victim = cluster.others(leader)[0];
     inc(&cluster, leader, 25);
     cluster.all_show(25);
     corrupt(&cluster, victim);
-    let right = cluster.status(victim).applied;
     inc(&cluster, leader, 25);
 
-    let (index, agreed) = diverges(&cluster, victim);
-    assert_eq!(index.0 % CHECK_ENTRIES, 0);
-    assert!(index > right, "{index}, {right}");
-    assert!(agreed.is_none_or(|agreed| agreed <= right), "{agreed:?}, {right}");
+    diverges(&cluster, victim);
     for id in [leader, cluster.others(leader)[1]] {
         cluster.eventually("report", || cluster.status(id).diverged.is_some());
         assert_eq!(cluster.status(id).diverged.map(|found| found.peer), Some(victim));
@@ -78,15 +72,12 @@ fn follower_that_diverges_from_the_majority_stops(runtime: On) {
     inc(&cluster, leader, 10);
 }
 
-fn leader_that_diverges_from_the_majority_stops(runtime: On) {
+fn leader_that_diverges_from_the_majority_is_outvoted(runtime: On) {
     let cluster = MemoryCluster::with(3, runtime, often);
     let client = cluster.client();
     let victim = cluster.leader();
     corrupt(&cluster, victim);
-    for _ in 0..CHECK_ENTRIES {
-        let inc = client.propose_until_answered(&Command::Inc);
-        cluster.block_on(inc).expect("applied");
-    }
+    cluster.block_on(client.propose_until_answered(&Command::Inc)).expect("applied");
     diverges(&cluster, victim);
     let leader = cluster.leader_of(&cluster.others(victim));
     inc(&cluster, leader, 10);
@@ -113,6 +104,9 @@ fn divergence_is_found_after_snapshot_and_restart(runtime: On) {
     let mut cluster = MemoryCluster::with(3, runtime, often);
     let leader = cluster.leader();
     let victim = cluster.others(leader)[0];
+    // Without the third replica, no majority can outvote this one before its snapshot.
+    let third = cluster.others(leader)[1];
+    let third_disk = cluster.crash(third);
     corrupt(&cluster, victim);
     inc(&cluster, leader, 3);
     cluster.eventually("commands", || cluster.seen(victim).value == 3);
@@ -120,9 +114,8 @@ fn divergence_is_found_after_snapshot_and_restart(runtime: On) {
     let disk = cluster.crash(victim);
     cluster.restart(victim, disk);
     cluster.eventually("restored state", || cluster.seen(victim).restores == 1);
-    inc(&cluster, leader, 20);
-    let (index, agreed) = diverges(&cluster, victim);
-    assert_eq!((index.0 % CHECK_ENTRIES, agreed), (0, None));
+    cluster.restart(third, third_disk);
+    diverges(&cluster, victim);
 }
 
 fn divergence_report_ends_when_replicas_are_equal(runtime: On) {

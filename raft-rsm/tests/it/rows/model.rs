@@ -3,7 +3,6 @@
 use std::thread;
 
 use raft_rsm::Rules;
-use raft_rsm::testing::while_in_force;
 use test_cluster::mix;
 use test_support::{seed, short_or_long};
 
@@ -135,7 +134,7 @@ fn digest_waits_for_the_versions_that_have_it() {
     let store = TestEngine::default().fill(&numbered(0..3, b"value"));
     let has_digest = |library, version| {
         let rules = Rules { library, ..Rules::current() };
-        rules.apply_to(|| while_in_force(version, || store.digest(&CONTEXT))).is_some()
+        rules.apply_to(|| store.digest(&Context { version, ..CONTEXT })).is_some()
     };
     assert_eq!([has_digest(3, 2), has_digest(4, 1), has_digest(4, 2)], [false, false, true]);
 }

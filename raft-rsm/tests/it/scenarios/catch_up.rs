@@ -139,7 +139,8 @@ fn follower_with_hanging_disk_causes_a_warning() {
         pair.harness.propose_many(leader, 7).await;
         pair.harness.sleep(5 * SECOND).await;
         let shown = pair.shown_by(leader).unwrap();
-        assert_eq!((shown.entries_behind, shown.snapshot_received_bytes), (7, None));
+        // Two checks follow the commands.
+        assert_eq!((shown.entries_behind, shown.snapshot_received_bytes), (7 + 2, None));
         assert_eq!(shown.stalled, None);
         pair.assert_warning_after(10 * SECOND, "does not store them").await;
         pair.assert_caught_up_after(10 * SECOND).await;

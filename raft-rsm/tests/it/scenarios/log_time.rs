@@ -101,7 +101,8 @@ fn leader_writes_log_time_only_for_due_timeouts() {
         // an alarm is due. Before that, it writes a mark whenever a quarter of the remaining time
         // has passed, but at most one per second. After six marks, about 4 s are left of a wait of
         // 20 s. From then on, it writes one mark per second.
-        assert!((10..=14).contains(&marks), "{marks} marks");
+        // The commands cause up to four checks, which look like marks here.
+        assert!((12..=18).contains(&marks), "{marks} marks");
         harness.sleep(short_or_long(100, 1000) * SECOND).await;
         assert_eq!(
             harness.cluster.told().len(),

@@ -1,4 +1,4 @@
-//! Runs the loop of `docs/upgrades.md`, with the default interval of the comparison that stops a node.
+//! Runs the loop of `docs/upgrades.md`, with the default interval between two checks.
 
 use std::mem::DropGuard;
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use test_support::{Process, short_or_long};
 
 use super::Supervisor;
 
-const OUTVOTED: &str = "node 3 was outvoted";
+const OUTVOTED: &str = "node 3 is outvoted";
 
 /// Each of the user's functions prints a line, and waits until the test has done its work.
 const FUNCTIONS: &str = r#"

@@ -1,7 +1,7 @@
 //! One host restarts with a changed state machine, and later with the previous one.
 //!
-//! A host keeps no baseline, so its replica runs after each start until the other members have compared afresh.
-//! They must do so without any further command.
+//! The change comes before the affected command, so that the replica is outvoted, or after it, so that its replay is
+//! refused. Neither may need a further command after a restart.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use raft_rsm::host::GroupId;
 
 use super::operations::HEALS_WITHIN;
 use super::{RECOVERS_WITHIN, Story};
-use crate::edited::{Command, Edited};
+use crate::edited::{Command, Edited, Effect};
 use crate::hosts::faults::any_crash;
 use crate::hosts::watch::EDITED;
 
@@ -19,6 +19,9 @@ const SHARE: f64 = 0.4;
 
 /// With more entries between two comparisons, a rollout would need too many commands.
 const CHECK_ENTRIES_MAX: u64 = 8;
+
+/// After this time without commands, each replica has stored the record of the last one.
+const RECORDED_WITHIN: Duration = Duration::from_secs(10);
 
 impl Story<'_> {
     pub(super) async fn rollout(&self, groups: &[GroupId]) {
@@ -33,21 +36,31 @@ impl Story<'_> {
         }
         let all = [groups, &self.crowd()].concat();
         let installation = world.watch.installation(host);
-        installation.lock().is_changed = true;
+        let effect = *random.choose(&[Effect::ResponseAndState, Effect::Digest]);
+        hosts.iter().for_each(|host| world.watch.installation(*host).lock().effect = effect);
+        let is_replay = random.chance(0.4);
+        installation.lock().is_changed = !is_replay;
         client.create::<Edited>(EDITED, hosts).await.unwrap();
         self.diverge().await;
+        if is_replay {
+            world.sleep(RECORDED_WITHIN).await;
+            installation.lock().is_changed = true;
+            world.restart(host, any_crash(random));
+            world.settle(&all, &[]).await;
+        }
         for _ in 0..=random.index(3) {
             world.until(RECOVERS_WITHIN, || self.is_kept_out(host)).await;
             world.restart(host, any_crash(random));
             world.settle(&all, &[]).await;
         }
         world.until(RECOVERS_WITHIN, || self.is_kept_out(host)).await;
-        installation.lock().is_changed = false;
+        installation.lock().go_back();
         world.restart(host, any_crash(random));
-        // A replica that has stored its wrong state needs an empty disk.
-        if installation.lock().wrong_images == 0 {
-            installation.lock().is_wrong = false;
-            world.until(HEALS_WITHIN, || self.is_back()).await;
+        // An outvoted replica that has stored its wrong state needs an empty disk.
+        let keeps = || installation.lock().is_wrong && !is_replay;
+        let is_settled = || if keeps() { self.is_kept_out(host) } else { self.is_back() };
+        world.until(HEALS_WITHIN, is_settled).await;
+        if !keeps() {
             world.settle(&[EDITED], &[]).await;
             assert_eq!(client.group::<Edited>(EDITED).query_at(host, &()).await, Ok(false));
             world.count("returns to the previous machine");
@@ -69,16 +82,17 @@ impl Story<'_> {
         }
     }
 
-    /// Checks that the replica on `host` has stopped, unless a leader's snapshot has corrected its state.
+    /// Checks that the replica on `host` is outvoted or has stopped, unless a leader's snapshot has corrected its state.
     fn is_kept_out(&self, host: NodeId) -> Result<(), String> {
         let world = self.world;
         let statuses = world.watch.statuses(EDITED);
         let commit = statuses.values().map(|it| it.commit).max();
         let is_safe = match statuses.get(&host) {
+            Some(own) if own.outvoted == [host] => world.check().is_err(),
             Some(own) => {
                 Some(own.applied) == commit && !world.watch.installation(host).lock().is_wrong
             }
-            None => statuses.values().any(|it| it.outvoted == [host]) && world.check().is_err(),
+            None => world.watch.installation(host).lock().is_wrong && world.check().is_err(),
         };
         let problem = || format!("the changed machine is not kept out{}", world.describe(EDITED));
         is_safe.ok_or_else(problem)

@@ -3,7 +3,6 @@
 use std::any::Any;
 
 use raft_rsm::raft_core::LogIndex;
-use raft_rsm::testing::while_in_force;
 use raft_rsm::wire::received_in;
 use raft_rsm::{Context, StateMachine};
 
@@ -14,13 +13,10 @@ use crate::event::Digest;
 /// them.
 pub(crate) trait AnyMachine: Any + Send {
     /// See [`advance`].
-    fn begin_entry(&mut self, in_force: &mut u32, version: u32, context: &Context);
+    fn begin_entry(&mut self, in_force: &mut u32, context: &Context);
 
     /// See [`StateMachine::recovered`].
     fn report_recovery(&mut self, context: &Context);
-
-    /// Applies a command while `version` is in force, and ignores the response.
-    fn apply_in(&mut self, version: u32, context: &Context, command: &[u8]) -> Option<()>;
 
     /// Applies a command, and returns the digest of the response.
     fn respond(&mut self, context: &Context, command: &[u8]) -> Option<Digest>;
@@ -38,18 +34,12 @@ pub(crate) trait AnyMachine: Any + Send {
 }
 
 impl<M: StateMachine> AnyMachine for M {
-    fn begin_entry(&mut self, in_force: &mut u32, version: u32, context: &Context) {
-        advance(self, in_force, version, context);
+    fn begin_entry(&mut self, in_force: &mut u32, context: &Context) {
+        advance(self, in_force, context);
     }
 
     fn report_recovery(&mut self, context: &Context) {
         self.recovered(context);
-    }
-
-    fn apply_in(&mut self, version: u32, context: &Context, command: &[u8]) -> Option<()> {
-        let command = postcard::from_bytes(command).ok()?;
-        while_in_force(version, || self.apply(context, command));
-        Some(())
     }
 
     fn respond(&mut self, context: &Context, command: &[u8]) -> Option<Digest> {

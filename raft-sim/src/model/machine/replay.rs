@@ -15,13 +15,13 @@ use std::slice;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_rsm::raft_core::{LogIndex, Term};
-use raft_rsm::testing::while_in_force;
+use raft_rsm::raft_core::LogIndex;
 use raft_rsm::wire::received_in;
 use raft_rsm::{Context, StateMachine};
 
-use super::{Failure, MachineModel, Request, advance, encode, image};
+use super::{Failure, MachineModel, Request, advance, encode, fixed_context, image};
 use crate::checkers::linearizability::{Reached, Verdict, Violation};
+use crate::event::Digest;
 use crate::history::{History, Instant, Operation};
 use crate::model::Model;
 use crate::observed::Told;
@@ -41,7 +41,7 @@ pub(super) struct Replay<'h, M: StateMachine> {
     open: Vec<Open<'h>>,
     /// The commands with an unknown outcome that clients have sent up to this point of the replay, and that
     /// have not appeared in the log yet.
-    unknown: BTreeMap<&'h Bytes, VecDeque<&'h Recorded>>,
+    unknown: BTreeMap<Option<Digest>, VecDeque<&'h Recorded>>,
     /// The clients' operations whose commands the copy has applied.
     applied: Vec<&'h Recorded>,
     /// The number of explained answers.
@@ -54,6 +54,7 @@ pub(super) struct Replay<'h, M: StateMachine> {
 /// An answered operation.
 struct Open<'h> {
     operation: &'h Recorded,
+    command: Option<Digest>,
     answered: Instant,
     output: &'h Bytes,
     /// The copy's latest answer to this request, and the last entry that it had applied then.
@@ -61,12 +62,8 @@ struct Open<'h> {
 }
 
 impl Open<'_> {
-    fn is_command(&self, command: &Bytes) -> bool {
-        matches!(&self.operation.input, Request::Command(own) if own == command)
-    }
-
-    fn is_explained(&self) -> bool {
-        self.expected.as_ref().is_some_and(|(answer, _)| answer == self.output)
+    fn has_output<M: StateMachine>(&self, output: &[u8]) -> bool {
+        self.operation.input.has_same_results::<M>(self.output, output)
     }
 }
 
@@ -79,7 +76,7 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         Replay {
             model,
             copy: (model.machine)(),
-            last: Context { index: LogIndex::ZERO, term: Term(0), time: Duration::ZERO },
+            last: Context { index: LogIndex::ZERO, ..fixed_context::<M>() },
             version: 1,
             calls: history.operations().iter().peekable(),
             open: Vec::new(),
@@ -91,11 +88,11 @@ impl<'h, M: StateMachine> Replay<'h, M> {
     }
 
     pub(super) fn run(&mut self, log: &[(u32, Told<Bytes>)]) -> Result<Verdict, Failure> {
-        for (version, entry) in log {
+        for (_, entry) in log {
             if let Some(verdict) = self.explain_until(entry.at)? {
                 return Ok(verdict);
             }
-            self.apply(*version, entry)?;
+            self.apply(entry)?;
             // Restore the copy from its own snapshot, as a restarting node does. This shows whether
             // the snapshot contains the whole state.
             self.copy = self.model.restored(&image(&mut self.copy)?)?;
@@ -108,11 +105,10 @@ impl<'h, M: StateMachine> Replay<'h, M> {
     /// this method returns a violation if such an answer remains unexplained.
     fn explain_until(&mut self, until: Duration) -> Result<Option<Verdict>, Failure> {
         while let Some(operation) = self.calls.next_if(|next| next.called.time <= until) {
+            let command = self.model.command_digest(&operation.input);
             if let Some((answered, output)) = operation.answer() {
-                self.open.push(Open { operation, answered, output, expected: None });
-            } else if let (true, Request::Command(command)) =
-                (operation.is_unknown(), &operation.input)
-            {
+                self.open.push(Open { operation, command, answered, output, expected: None });
+            } else if operation.is_unknown() && command.is_some() {
                 self.unknown.entry(command).or_default().push_back(operation);
             }
         }
@@ -124,7 +120,8 @@ impl<'h, M: StateMachine> Replay<'h, M> {
             }
         }
         let count = self.open.len();
-        self.open.retain(|open| !open.is_explained());
+        self.open
+            .retain(|open| open.expected.as_ref().is_none_or(|it| !open.has_output::<M>(&it.0)));
         self.explained += count - self.open.len();
         let misfit = self.open.iter().filter(|open| open.answered.time < until);
         if let Some(misfit) = misfit.min_by_key(|open| open.answered) {
@@ -133,18 +130,19 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         Ok(None)
     }
 
-    fn apply(&mut self, version: u32, entry: &Told<Bytes>) -> Result<(), Failure> {
+    fn apply(&mut self, entry: &Told<Bytes>) -> Result<(), Failure> {
         self.last = entry.context;
-        advance(&mut self.copy, &mut self.version, version, &entry.context);
+        advance(&mut self.copy, &mut self.version, &entry.context);
         let Some((command, _)) = &entry.command else { return Ok(()) };
         let decoded = postcard::from_bytes(command)?;
-        let response = while_in_force(version, || self.copy.apply(&entry.context, decoded));
-        let response = encode(&received_in(version, &response)?)?;
+        let command = Some(Digest::of_value(&decoded));
+        let response = self.copy.apply(&entry.context, decoded);
+        let response = encode(&received_in(self.version, &response)?)?;
         // If several clients have sent the same command, this entry explains the earliest answer.
         // Later entries can explain the other answers.
-        let same = self.open.iter_mut().filter(|open| open.is_command(command));
+        let same = self.open.iter_mut().filter(|open| open.command == command);
         let mut same: Vec<&mut Open<'_>> = same.collect();
-        let fitting = same.iter_mut().filter(|open| *open.output == response);
+        let fitting = same.iter_mut().filter(|open| open.has_output::<M>(&response));
         if let Some(open) = fitting.min_by_key(|open| open.answered) {
             open.expected = Some((response, entry.context));
             self.applied.push(open.operation);
@@ -153,7 +151,7 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         for open in same {
             open.expected = Some((response.clone(), entry.context));
         }
-        match self.unknown.get_mut(command).and_then(VecDeque::pop_front) {
+        match self.unknown.get_mut(&command).and_then(VecDeque::pop_front) {
             Some(operation) => self.applied.push(operation),
             None => self.has_extra_commands = true,
         }

@@ -160,7 +160,13 @@ fn machine_without_context_is_not_judged_by_log_alone() {
     let add = || Add("a".to_owned(), 9);
     story.add("a", 9, Some(Added::Now(9)));
     story.add("a", 9, Some(Added::TooMuch));
-    let context = Context { index: LogIndex(5), term: Term(2), time: Duration::from_secs(3) };
+    let context = Context {
+        index: LogIndex(5),
+        term: Term(2),
+        time: Duration::from_secs(3),
+        version: 1,
+        date: None,
+    };
     let command = Some((encode(&add()).unwrap(), Digest(0)));
     let log = [(1, Told { context, at: Duration::ZERO, command })];
     assert!(model().judge_by_log(&log, &story.0).is_none());

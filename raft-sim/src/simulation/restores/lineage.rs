@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_rsm::Context;
 use raft_rsm::raft_core::{EntryId, LogIndex};
-use raft_rsm::testing::while_in_force;
 
 use super::backup::Backup;
 use crate::checkers::{Checker, CheckerKind, View};
@@ -158,18 +157,14 @@ impl Lineage {
 
     fn replay(&self, copy: &mut dyn AnyMachine) -> Result<(), String> {
         let mut in_force = 1;
-        for Entry { applied: (version, Told { context, command, .. }), skips_to, .. } in
-            &self.entries
-        {
-            copy.begin_entry(&mut in_force, *version, context);
-            let agrees = while_in_force(*version, || {
-                if let Some(to) = skips_to {
-                    copy.report_recovery(&Context { index: *to, ..*context });
-                }
-                let Some((command, response)) = command else { return true };
-                copy.respond(context, command) == Some(*response)
-            });
-            if !agrees {
+        for Entry { applied: (_, Told { context, command, .. }), skips_to, .. } in &self.entries {
+            copy.begin_entry(&mut in_force, context);
+            if let Some(to) = skips_to {
+                copy.report_recovery(&Context { index: *to, ..*context });
+            }
+            if command.as_ref().is_some_and(|(command, response)| {
+                copy.respond(context, command) != Some(*response)
+            }) {
                 return Err(format!(
                     "a single copy of the machine answers the command at {} otherwise than the restored cluster",
                     context.index

@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use raft_rsm::raft_core::Role;
-use raft_rsm::testing::PeerMessage;
-use raft_rsm::transport::Packet;
 use raft_rsm::{NodeId, StopReason};
 
 use crate::checkers::{Checker, StateMachineSafety, View};
@@ -21,20 +18,14 @@ pub(super) enum Phase {
     Unchanged,
     /// A changed node runs, and no comparison has shown that yet. It may still serve and store its state.
     Unnoticed,
-    /// That node has been outvoted. If its database `commits`, it makes an image after each batch of entries.
-    Outvoted { commits: bool },
-    /// The changed nodes have confirmed checksums of the affected command.
+    /// That node has the record that outvotes it.
+    Outvoted,
+    /// The changed nodes have an undisputed record of the affected command.
     Replay,
     /// A voter keeps the previous program. The changed nodes may be the majority, and outvote it.
     Unfinished,
     /// The changed nodes have a value that accepts the change.
     Accepted,
-}
-
-#[derive(Copy, Clone)]
-enum Stop {
-    Outvoted,
-    Refused,
 }
 
 /// The checker of a rollout. All clones share their state.
@@ -51,13 +42,13 @@ struct State {
 
 struct Node {
     installation: Installation,
-    /// The number of wrong images that the node had made before the present phase.
-    earlier_images: u64,
+    /// The number of wrong answers that the node had given before the present phase.
+    earlier_answers: u64,
 }
 
 impl Guard {
     pub(super) fn installation(&self, id: NodeId) -> Installation {
-        let new = || Node { installation: Installation::of(id), earlier_images: 0 };
+        let new = || Node { installation: Installation::of(id), earlier_answers: 0 };
         self.lock().nodes.entry(id).or_insert_with(new).installation.clone()
     }
 
@@ -65,7 +56,7 @@ impl Guard {
         let mut state = self.lock();
         state.phase = phase;
         for node in state.nodes.values_mut() {
-            node.earlier_images = node.installation.lock().wrong_images;
+            node.earlier_answers = node.installation.lock().wrong_answers;
         }
     }
 
@@ -91,26 +82,14 @@ impl Guard {
         self.lock().nodes.values().any(|node| matches(&node.installation.lock()))
     }
 
-    /// Counts a stop, and returns whether a changed program justifies it.
-    fn justifies_stop(&self, id: NodeId, stop: Stop) -> bool {
-        self.count(match stop {
-            Stop::Outvoted => "stops of outvoted nodes",
-            Stop::Refused => "refused replays",
-        });
+    /// Counts a refused replay, and returns whether a changed program justifies it.
+    fn justifies_refusal(&self, id: NodeId) -> bool {
+        self.count("refused replays");
         let phase = self.lock().phase;
-        let has_spread = self.has_spread();
-        let installation = self.installation(id);
-        let conduct = installation.lock();
-        match (phase, stop) {
-            (Phase::Unfinished, Stop::Outvoted) => true,
-            // A voter with the previous program has then confirmed the checksum of a wrong state.
-            (Phase::Unfinished, Stop::Refused) => has_spread,
-            (Phase::Accepted, Stop::Outvoted) => has_spread && !conduct.is_changed,
-            (Phase::Accepted, Stop::Refused) => false,
-            (Phase::Unchanged | Phase::Unnoticed | Phase::Outvoted { .. } | Phase::Replay, _) => {
-                conduct.is_wrong || conduct.wrong_images > 0
-            }
-        }
+        let Conduct { is_changed, is_wrong, .. } = *self.installation(id).lock();
+        // A wrong state that has spread may have become undisputed.
+        let may_differ = is_changed || is_wrong || self.has_spread();
+        may_differ && !matches!(phase, Phase::Unchanged | Phase::Accepted)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -119,26 +98,15 @@ impl Guard {
 }
 
 impl Node {
-    /// Returns the forbidden use of its wrong state, if the node has made any.
-    fn offence(&self, id: NodeId, phase: Phase, view: &View, event: &Event) -> Option<&str> {
-        let (may_store, may_lead) = match phase {
-            Phase::Unchanged | Phase::Unnoticed | Phase::Unfinished | Phase::Accepted => {
-                return None;
-            }
-            Phase::Outvoted { commits } => (commits, false),
-            // The node may win an election before its replay reaches the recorded checksum.
-            Phase::Replay => (false, true),
-        };
+    /// Returns the forbidden use of a wrong state, if the node has made any.
+    fn offence(&self, phase: Phase) -> Option<&str> {
         let conduct = self.installation.lock();
-        let leads = view.node(id).is_some_and(|it| it.is_running && it.role == Role::Leader);
-        let sends_checksum = matches!(event, Event::Sent { packet, .. } if matches!(**packet, Packet::Peer { from, message: PeerMessage::Checksum(_), .. } if from == id));
         let offences = [
-            (conduct.wrong_answers > 0, "answers a query"),
-            (conduct.wrong_images > self.earlier_images && !may_store, "makes an image"),
-            (conduct.is_wrong && leads && !may_lead, "leads"),
-            (conduct.is_wrong && sends_checksum, "sends a checksum"),
+            (conduct.wrong_answers > self.earlier_answers, "answers a query"),
+            (conduct.has_taken_wrong_state, "gets a snapshot"),
         ];
-        offences.into_iter().find_map(|(happens, offence)| happens.then_some(offence))
+        let is_known = matches!(phase, Phase::Outvoted | Phase::Replay);
+        offences.into_iter().find_map(|(happens, offence)| (happens && is_known).then_some(offence))
     }
 }
 
@@ -149,15 +117,9 @@ impl Checker for Guard {
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "it looks at a few of all events")]
     fn observe(&mut self, now: Duration, before: &View, event: &Event) -> Result<(), String> {
-        if let Event::Started { node, .. } = event {
-            self.installation(*node).lock().is_wrong = false;
-        }
         let is_unexpected_stop = match event {
-            Event::Stopped { node, reason: StopReason::Diverged { .. }, .. } => {
-                !self.justifies_stop(*node, Stop::Outvoted)
-            }
             Event::Stopped { node, reason: StopReason::Unreadable { .. }, was_asked: false } => {
-                !self.justifies_stop(*node, Stop::Refused)
+                !self.justifies_refusal(*node)
             }
             other => matches!(other, Event::Stopped { .. } | Event::NotStarted { .. }),
         };
@@ -166,7 +128,7 @@ impl Checker for Guard {
             state.unchanged.observe(now, before, event)?;
         }
         for (id, node) in &state.nodes {
-            if let Some(offence) = node.offence(*id, state.phase, before, event) {
+            if let Some(offence) = node.offence(state.phase) {
                 return Err(format!("node {id} {offence} with the state of a changed machine"));
             }
         }

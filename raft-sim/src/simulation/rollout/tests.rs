@@ -21,36 +21,26 @@ fn run_on(
     result.map(|_| guard.counts()).map_err(|failure| format!("seed {seed}, rollout {failure}"))
 }
 
-/// Runs seeds until the changed program has been stopped repeatedly, and the previous one has returned.
-fn assert_stops_and_returns(kind: Kind, stops: &str) {
+/// Runs seeds until the changed program has been kept out, and the previous one has returned.
+fn assert_kept_out_and_returns(kind: Kind, names: &[&str]) {
+    let names = || names.iter().chain(&["returns to the previous machine"]);
     let mut all = (0..50).map(|seed| run(seed, kind, |_, _| ()).unwrap());
-    assert!(all.any(|counts| {
-        counts.get(stops) > Some(&1) && counts.contains_key("returns to the previous machine")
-    }));
-}
-
-fn assert_caught(kind: Kind, plant: Plant) {
-    let problem = (0..50).find_map(|seed| run(seed, kind, plant).err()).unwrap();
-    assert!(problem.contains("with the state of a changed machine"), "{problem}");
+    assert!(all.any(|counts| names().all(|name| counts.contains_key(*name))));
 }
 
 fn switch_checks_off(cluster: &AnyCluster, id: NodeId) {
     cluster.set_up(id, |setup| setup.options.divergence_check_entries = 0);
 }
 
-fn lose_baseline(cluster: &AnyCluster, id: NodeId) {
-    let _ = cluster.disk(id).mount().remove(Path::new(BASELINE));
-}
-
 #[test]
 fn outvoted_node_stays_out_until_previous_machine_returns() {
-    assert_stops_and_returns(Kind::Outvoted, "stops of outvoted nodes");
+    assert_kept_out_and_returns(Kind::Outvoted, &["outvoted nodes", "changed leaders"]);
 }
 
 #[test]
 fn changed_replay_is_refused_on_one_node_and_on_all() {
-    assert_stops_and_returns(Kind::ReplayOfOne, "refused replays");
-    assert_stops_and_returns(Kind::ReplayOfAll, "refused replays");
+    assert_kept_out_and_returns(Kind::ReplayOfOne, &["refused replays"]);
+    assert_kept_out_and_returns(Kind::ReplayOfAll, &["refused replays"]);
 }
 
 #[test]
@@ -67,14 +57,9 @@ fn careless_clients_get_right_results() {
 }
 
 #[test]
-fn checker_reports_outvoted_node_that_comes_back() {
-    assert_caught(Kind::Outvoted, switch_checks_off);
-    assert_caught(Kind::Outvoted, lose_baseline);
-}
-
-#[test]
-fn checker_reports_changed_replay_without_a_baseline() {
-    assert_caught(Kind::ReplayOfAll, lose_baseline);
+fn checker_reports_a_changed_replay_that_serves() {
+    let problem = (0..50).find_map(|seed| run(seed, Kind::ReplayOfAll, switch_checks_off).err());
+    assert!(problem.unwrap().contains("with the state of a changed machine"));
 }
 
 /// Runs seeds until each of these events has been counted.
@@ -92,7 +77,6 @@ fn previous_machine_returns_after_a_wrong_majority() {
     let names = [
         "wrong majorities",
         "restarts of old nodes during a rollout",
-        "stops of outvoted nodes",
         "unfinished rollouts that were taken back",
     ];
     assert_counted(Kind::Unfinished, &names);
@@ -113,6 +97,6 @@ fn checker_reports_a_minority_that_is_not_listed() {
 fn checker_reports_a_change_that_is_not_accepted() {
     let forget_value: Plant =
         |cluster, id| cluster.set_up(id, |setup| setup.options.accept_change = None);
-    let problem = (0..50).find_map(|seed| run(seed, Kind::Accepted, forget_value).err());
-    assert!(problem.unwrap().contains("has stopped"));
+    let mut problems = (0..50).filter_map(|seed| run(seed, Kind::Accepted, forget_value).err());
+    assert!(problems.any(|it| it.contains("has stopped")));
 }

@@ -13,7 +13,7 @@ use super::checker::Phase;
 use super::{FAULTS_LAST, PAUSE, REACTS_WITHIN, Story, emit};
 use crate::edited::Command;
 use crate::event::Crash;
-use crate::faults::{Fault, Planned};
+use crate::faults::Planned;
 use crate::runtime::WALL_ORIGIN;
 use crate::simulation::story::catch_up;
 
@@ -47,11 +47,11 @@ impl Story {
         let pause = *self.rollout.random.choose(&[Duration::ZERO, PAUSE, 20 * PAUSE]);
         for id in &changed {
             self.cluster.crash(*id, Crash::Killed);
-            self.guard.installation(*id).lock().is_changed = false;
+            self.guard.installation(*id).lock().go_back();
             let end = self.cluster.now() + pause;
             join(self.work_until(end), self.supervise(members, end)).await;
         }
-        self.previous_program_serves(members, faults.iter().any(loses_power)).await
+        self.previous_program_serves(members).await
     }
 
     /// Rolls out a program whose other response the operator has accepted. Then finishes or takes back the rollout.
@@ -77,8 +77,7 @@ impl Story {
         join(self.nemesis.schedule(faults, end), self.work_until(end)).await;
         self.heal().await;
 
-        // An old node that has the snapshot of a changed one differs from the other old nodes.
-        if self.rollout.random.chance(0.3) && !self.guard.has_spread() {
+        if self.rollout.random.chance(0.3) {
             for id in &changed {
                 self.restart(*id, false).await;
             }
@@ -98,10 +97,6 @@ impl Story {
         self.cluster.sleep(VALUE_EXPIRES).await;
         self.heal().await;
         self.work_with_affected_command().await;
-        // An old node that has got the snapshot of a changed one has not used the value, and so may be outvoted.
-        if self.guard.any_conduct(|it| it.has_taken_wrong_state && !it.has_run_changed) {
-            return Ok(());
-        }
         self.all_run_unlisted(members).await
     }
 
@@ -146,7 +141,7 @@ impl Story {
         self.work_until(self.cluster.now() + 20 * PAUSE).await;
     }
 
-    /// Waits without a further command, so a comparison of the states may not be due.
+    /// Waits without a further command.
     async fn minority_is_listed(
         &self,
         voters: &[NodeId],
@@ -157,8 +152,19 @@ impl Story {
         if 2 * new.len().max(old.len()) <= voter_count {
             let differs =
                 |id: &NodeId| self.cluster.status(*id).is_some_and(|it| it.diverged.is_some());
-            let is_shown = || voters.iter().any(differs) || self.guard.have_states_mixed();
-            return self.until("no status shows the difference", || is_shown().then_some(())).await;
+            // Without a majority, only one of the two states may serve.
+            let serves =
+                |id: &NodeId| self.cluster.status(*id).is_none_or(|it| !it.outvoted.contains(id));
+            let is_decided = || {
+                self.cluster.has_databases() || !(new.iter().any(serves) && old.iter().any(serves))
+            };
+            let is_shown =
+                || (voters.iter().any(differs) && is_decided()) || self.guard.have_states_mixed();
+            return self
+                .until("no status shows the difference, or both states serve", || {
+                    is_shown().then_some(())
+                })
+                .await;
         }
         let has_wrong_majority = new.len() > old.len();
         let (majority, minority) = if has_wrong_majority { (new, old) } else { (old, new) };
@@ -174,15 +180,23 @@ impl Story {
         Ok(())
     }
 
-    /// A power loss may undo the note that the voters have differed, so the warning about the replay may stay.
-    async fn previous_program_serves(
-        &self,
-        members: &[NodeId],
-        has_lost_power: bool,
-    ) -> Result<(), String> {
+    async fn previous_program_serves(&self, members: &[NodeId]) -> Result<(), String> {
         let Story { cluster, guard, .. } = self;
         self.heal().await;
-        if guard.any_conduct(|it| it.wrong_images > 0) {
+        let commit = members.iter().filter_map(|id| Some(cluster.status(*id)?.commit)).max();
+        let is_back = |status: Status| Some(status.applied) >= commit && is_unlisted(&status);
+        let end = cluster.now() + REACTS_WITHIN;
+        let has_wrong_state = || guard.has_spread() || guard.any_conduct(|it| it.is_wrong);
+        let lags = |id: &&NodeId| !cluster.status(**id).is_some_and(is_back);
+        while let Some(id) = members.iter().find(lags).filter(|_| !has_wrong_state()) {
+            if cluster.now() > end {
+                return Err(format!(
+                    "with the previous program, node {id} lags or reports a change"
+                ));
+            }
+            self.supervise(members, cluster.now() + PAUSE).await;
+        }
+        if has_wrong_state() {
             // No program undoes a stored state, so some nodes may need an empty disk. But a majority must run.
             guard.count("unfinished rollouts with a wrong state on disk");
             let end = cluster.now() + FAULTS_LAST;
@@ -191,20 +205,6 @@ impl Story {
                 self.propose(Command::Plain).await;
             }
             return Ok(());
-        }
-        let commit = members.iter().filter_map(|id| Some(cluster.status(*id)?.commit)).max();
-        let is_back = |status: Status| {
-            let warns = status.replay_differs_at.is_some() && !has_lost_power;
-            Some(status.applied) >= commit && is_unlisted(&status) && !warns
-        };
-        let end = cluster.now() + REACTS_WITHIN;
-        while let Some(id) = members.iter().find(|id| !cluster.status(**id).is_some_and(is_back)) {
-            if cluster.now() > end {
-                return Err(format!(
-                    "with the previous program, node {id} lags or reports a change"
-                ));
-            }
-            self.supervise(members, cluster.now() + PAUSE).await;
         }
         for id in members {
             let answer = self.client.query_at(*id, &()).await;
@@ -226,12 +226,4 @@ impl Story {
 
 fn is_unlisted(status: &Status) -> bool {
     status.running && status.outvoted.is_empty() && status.diverged.is_none()
-}
-
-fn loses_power(planned: &Planned) -> bool {
-    matches!(
-        planned.fault,
-        Fault::Crash { crash: Crash::PowerLost, .. }
-            | Fault::CrashAll { crash: Crash::PowerLost, .. }
-    )
 }

@@ -5,9 +5,11 @@ use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::{Configuration, Member};
 use raft_sim::event::Crash;
-use raft_sim::hosts::World;
+use raft_sim::hosts::{Setup, World};
 
-use super::traps::{Count, ONE, SECOND, await_leader, with_groups, without_healing, write};
+use super::traps::{
+    Count, ONE, SECOND, await_leader, with_groups, with_groups_in, without_healing, write,
+};
 
 async fn create_on_two_of_three(world: &World) -> GroupId {
     let client = world.client(0);
@@ -155,7 +157,10 @@ fn move_checks_the_old_replica_of_a_host_that_answers_late() {
 
 #[test]
 fn sleeping_leader_tracks_an_impairment_despite_lost_reports() {
-    with_groups(3, 1, async |world, groups| {
+    // A check would wake the leader while the packets are lost.
+    let mut setup = Setup::plain(3);
+    setup.divergence_check_entries = 0;
+    with_groups_in(setup, 1, async |world, groups| {
         let group = groups[0];
         let follower = NodeId(world.leader(group).unwrap().id.0 % 3 + 1);
         let impaired = || world.leader(group).unwrap().impaired.len();

@@ -88,16 +88,10 @@ fn group_that_never_sleeps_is_found() {
 }
 
 #[test]
-fn outvoted_replica_that_comes_back_is_found() {
+fn changed_replica_that_is_not_outvoted_is_found() {
     finds_from(5, "the changed machine is not kept out", |world| {
-        // The members compare each index only once, and do not tell a restarted replica that it was outvoted.
-        let mut sent = std::collections::BTreeSet::new();
-        world.filter_packets(move |group, packet| {
-            let Packet::Peer { from, to, message } = *packet else { return true };
-            if let PeerMessage::Checksum(point) = message {
-                return sent.insert((group, from, to, point.index));
-            }
-            !matches!(message, PeerMessage::Restarted(_) | PeerMessage::Outvoted(_))
+        world.filter_packets(|_, packet| {
+            !matches!(packet, Packet::Peer { message: PeerMessage::Checksum(_), .. })
         });
     });
 }

@@ -127,6 +127,8 @@ fn returning_follower_needs_few_heartbeats() {
     // Every follower must catch up from the log. A snapshot would need a further round.
     let mut setup = Setup::plain(3);
     setup.snapshot_log_bytes = 16 << 20;
+    // So would the check that compares the results of that follower.
+    setup.divergence_check_entries = 0;
     with_groups_in(setup, GROUPS, async |world, groups| {
         let followed =
             Vec::from_iter(groups.iter().copied().filter(|id| !leads(world, &[*id], ONE)));

@@ -17,16 +17,6 @@ fn checkers_report_nondeterministic_state_machine() {
         .is_seen_by(&checkers);
 }
 
-/// A node stops on its own, because its state differs from that of the other nodes. A killed node
-/// does not count as stopped.
-#[test]
-fn node_stops_when_its_state_machine_diverges() {
-    let kills = || bounds(15, "kills");
-    assert!(Planted::new(kills(), PaysABonus::default, requests).has_stop(0..10));
-    let correct = Planted::new(kills(), Accounts::default, requests);
-    assert!(!correct.has_stop(test_support::seeds(0..10)));
-}
-
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn checkers_report_restore_that_keeps_old_state() {

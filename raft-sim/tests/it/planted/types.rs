@@ -1,4 +1,4 @@
-//! A state that a snapshot cannot hold.
+//! A state that a snapshot cannot hold, and hash tables in commands and responses.
 
 use std::collections::HashMap;
 use std::io::{self, Read};
@@ -51,5 +51,60 @@ fn refused_snapshot_fails_the_run_and_names_the_remedy() {
         let run = simulation.machine(|| Latest(None)).workload(workload).run();
         let failure = run.map(drop).expect_err("the state cannot be restored").to_string();
         assert!(failure.contains("Loose") && failure.contains("SelfDescribing"), "{failure}");
+    }
+}
+
+/// Collects the pairs of all commands. If it `is_careless`, it also keeps the first key of each command.
+#[derive(Default)]
+struct Pairs {
+    is_careless: bool,
+    state: (HashMap<u8, u8>, Vec<u8>),
+}
+
+impl StateMachine for Pairs {
+    type Command = HashMap<u8, u8>;
+    type Response = HashMap<u8, u8>;
+    type Query = ();
+    type Answer = HashMap<u8, u8>;
+
+    fn apply(&mut self, _: &Context, pairs: Self::Command) -> Self::Response {
+        self.state.1.extend(pairs.keys().take(self.is_careless.into()));
+        self.state.0.extend(pairs);
+        self.state.0.clone()
+    }
+
+    fn query(&self, (): ()) -> Self::Answer {
+        self.state.0.clone()
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::checked_snapshot_of(&self.state)
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.state, image)
+    }
+}
+
+fn run_pairs(seed: u64, is_careless: bool) -> Result<(), String> {
+    let workload = Requests::new(|random| match random.chance(0.8) {
+        true => {
+            Operation::Command((0..6).map(|key| (key, random.next().to_le_bytes()[0])).collect())
+        }
+        false => Operation::Query(()),
+    });
+    let simulation = Simulation::new(seed).nodes(3).operations(60).duration(Duration::from_secs(5));
+    let run = simulation
+        .machine(move || Pairs { is_careless, ..Pairs::default() })
+        .workload(workload)
+        .run();
+    run.map(drop).map_err(|failure| failure.to_string())
+}
+
+#[test]
+fn hash_tables_pass_unless_the_state_depends_on_their_order() {
+    for seed in 0..4 {
+        assert_eq!(run_pairs(seed, false), Ok(()));
+        assert!(run_pairs(seed, true).is_err(), "seed {seed}");
     }
 }

@@ -17,6 +17,8 @@ pub(super) enum Program {
     First,
     /// Refuses the amount.
     Stricter,
+    /// Refuses the amount, but gives the usual response.
+    Quiet,
     /// Adds the amount, but gives another response.
     Reworded,
     /// Adds the amount, and responds with a list in random order.
@@ -81,6 +83,7 @@ where
         let response = match if amount == LARGE { self.program } else { Program::First } {
             Program::First => 0..1,
             Program::Stricter => return Vec::new(),
+            Program::Quiet => return vec![0],
             Program::Reworded => 1..2,
             Program::Unordered => 0..100,
             Program::Panicking => panic!("a planned panic"),

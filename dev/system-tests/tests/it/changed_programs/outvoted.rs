@@ -1,22 +1,22 @@
-//! An outvoted node stays out until its state agrees again.
+//! An outvoted node answers nothing until its results agree again.
 
-use std::fs;
+use std::assert_matches;
 
-use raft_rsm::{NodeId, Role, block_on};
+use raft_rsm::{BackupError, MembershipChange, NodeId, SnapshotError, block_on};
 use test_cluster::Kind;
-use test_support::{eventually, wait_until};
+use test_support::{TIME_LIMIT, eventually, wait_until};
 
 use super::ledger::LARGE;
-use super::ledger::Program::{self, First, Reworded, Stricter};
+use super::ledger::Program::{self, First, Quiet, Reworded, Stricter};
 use super::steps::{
-    ALL, OFTEN, Site, Steps, ledgers, ledgers_with_databases, options, todays_value,
+    ALL, OFTEN, Site, Steps, ledgers, ledgers_with_databases, machines, options, todays_value,
 };
 
 fn with_outvoted_node(kind: Kind) -> Site {
     after_a_stricter_node_3(ledgers(kind, &ALL, First, OFTEN))
 }
 
-/// Gives node 3 the stricter program, and waits until it has stopped.
+/// Gives node 3 the stricter program, and waits until it is outvoted.
 fn after_a_stricter_node_3(mut site: Site) -> Site {
     site.stop(3);
     // Node 3 misses this entry, so it does not become the leader.
@@ -29,11 +29,7 @@ fn after_a_stricter_node_3(mut site: Site) -> Site {
 
 fn outvote_node_3(site: &Site) {
     site.add(LARGE);
-    wait_until("a verdict", || {
-        site.compare();
-        !site.nodes[&3].status().running
-    });
-    site.diverges(3);
+    site.is_outvoted(3);
 }
 
 #[track_caller]
@@ -45,8 +41,7 @@ fn all_agree(site: &Site) {
     let compares = ALL.iter().all(takes_part);
     site.wait_for(&ids, |status| {
         let has_compared = status.responses_compared.is_none_or(|index| index >= status.commit);
-        let warns = status.diverged.is_some() || status.replay_differs_at.is_some();
-        (has_compared || !compares) && status.outvoted.is_empty() && !warns
+        (has_compared || !compares) && status.outvoted.is_empty() && status.diverged.is_none()
     });
 }
 
@@ -56,7 +51,7 @@ fn stays_out_and_returns(kind: Kind) {
     site.wait_for(&[1, 2], |status| status.outvoted == [NodeId(3)]);
     for _ in 0..2 {
         site.run(&[3], Stricter);
-        site.diverges(3);
+        site.is_outvoted(3);
     }
     site.run(&[3], First);
     all_agree(&site);
@@ -88,22 +83,52 @@ fn outvoted_node_stays_out_while_its_peers_are_down() {
         let mut site = with_outvoted_node(kind);
         site.stop_all();
         site.run(&[3], Stricter);
-        assert_eq!(site.stale_sum(3), None);
-        site.wait_for(&[3], |status| {
-            status.outvoted == [NodeId(3)] && status.role == Role::Follower
-        });
+        site.is_outvoted(3);
         site.run(&[3], First);
         all_agree(&site);
     }
 }
 
 #[test]
-fn outvoted_node_takes_no_snapshot() {
+fn outvoted_node_takes_no_snapshot_and_sends_no_backup() {
     let mut site = with_outvoted_node(Kind::Files);
     site.run(&[3], Stricter);
-    assert!(block_on(site.nodes[&3].snapshot()).is_err());
-    site.diverges(3);
+    site.is_outvoted(3);
+    assert_eq!(block_on(site.nodes[&3].snapshot()), Err(SnapshotError::Outvoted));
     assert_eq!(site.nodes[&3].status().snapshot, None);
+    let backup = block_on(site.client.back_up(NodeId(3), &site.path("backup"), |_, _| ()));
+    assert_matches!(backup, Err(BackupError::Outvoted(NodeId(3))));
+}
+
+#[test]
+fn backup_of_a_node_that_lacks_committed_commands_fails() {
+    let site = ledgers(Kind::Files, &ALL, First, 1024);
+    let removal = MembershipChange::Remove(NodeId(3));
+    eventually("the removal", || {
+        block_on(site.client.change_membership(&removal, TIME_LIMIT)).ok()
+    });
+    site.wait_for(&[3], |status| status.is_removed());
+    wait_until("the refusal", || {
+        site.add(1);
+        let target = tempfile::tempdir().unwrap();
+        let backup = block_on(site.client.back_up(NodeId(3), target.path(), |_, _| ()));
+        matches!(backup, Err(BackupError::Outdated { .. }))
+    });
+}
+
+#[test]
+fn node_with_a_database_returns_after_a_correction_without_checks() {
+    let mut site = ledgers_with_databases(OFTEN);
+    site.run(&[3], Reworded);
+    site.add(1);
+    outvote_node_3(&site);
+    for check_entries in [0, OFTEN] {
+        site.set_options(options(check_entries, None));
+        site.run(&ALL, First);
+        site.add(0);
+        all_agree(&site);
+        site.nodes.values().for_each(|node| _ = block_on(node.snapshot()).unwrap());
+    }
 }
 
 #[test]
@@ -132,11 +157,9 @@ fn node_returns_through_the_snapshot_of_a_leader() {
 #[test]
 fn node_with_a_database_returns_with_an_empty_disk() {
     let mut site = after_a_stricter_node_3(ledgers_with_databases(OFTEN));
-    let database = fs::read(site.path("3/state/sum")).ok();
     site.run(&[3], Stricter);
-    assert_eq!(site.stale_sum(3), None);
+    site.is_outvoted(3);
     site.stop(3);
-    assert_eq!(fs::read(site.path("3/state/sum")).ok(), database);
     site.wipe(3);
     site.run(&[3], First);
     all_agree(&site);
@@ -162,7 +185,6 @@ fn previous_program_returns_after_a_wrong_majority() {
     }
 }
 
-/// The log stays far below the comparison that stops a node.
 fn with_differing_node_3(program: Program) -> Site {
     let mut site = ledgers(Kind::Files, &ALL, First, 1024);
     site.run(&[3], program);
@@ -174,8 +196,8 @@ fn with_differing_node_3(program: Program) -> Site {
 }
 
 #[test]
-fn voter_is_listed_in_a_quiet_log_until_it_is_taken_back() {
-    let mut site = with_differing_node_3(Stricter);
+fn state_that_no_response_shows_is_outvoted_in_a_quiet_log() {
+    let mut site = with_differing_node_3(Quiet);
     site.run(&[3], First);
     all_agree(&site);
 }
@@ -207,4 +229,63 @@ fn disabled_check_lets_an_outvoted_node_serve() {
     site.run(&[3], Stricter);
     site.add(1);
     eventually("the sum", || site.stale_sum(3).filter(|sum| *sum == 3));
+}
+
+#[test]
+fn outvoted_node_still_counts_for_the_quorum() {
+    let mut site = with_outvoted_node(Kind::Files);
+    site.stop(2);
+    site.add(1);
+    eventually("the sum", || site.stale_sum(1).filter(|sum| *sum == LARGE + 3));
+    site.is_outvoted(3);
+}
+
+/// Returns the site and its outvoted node, after the other full node has stopped.
+fn outvoted_beside_a_witness() -> (Site, u64) {
+    let mut site = Site::stopped(Kind::Files, ALL.len(), machines(First, false));
+    site.set_options(|options| options.witness = options.core.id == NodeId(3)).found(&ALL);
+    site.add(1);
+    site.run(&[2], Stricter);
+    site.add(LARGE);
+    let loser = eventually("a verdict", || site.nodes[&1].status().outvoted.first().copied()).0;
+    site.is_outvoted(loser);
+    site.stop(3 - loser);
+    (site, loser)
+}
+
+#[test]
+fn outvoted_node_beside_a_witness_takes_over_after_the_removal_of_the_other() {
+    let (site, loser) = outvoted_beside_a_witness();
+    let removal = MembershipChange::Remove(NodeId(3 - loser));
+    eventually("the removal", || {
+        block_on(site.client.change_membership(&removal, TIME_LIMIT)).ok()
+    });
+    eventually("an answer", || site.stale_sum(loser));
+}
+
+#[test]
+fn outvoted_node_beside_a_witness_does_not_take_over() {
+    let (mut site, loser) = outvoted_beside_a_witness();
+    site.run(&[loser], if loser == 1 { First } else { Stricter });
+    site.is_outvoted(loser);
+    site.run(&[1, 2], First);
+    for id in [1, 2] {
+        eventually("the sum", || site.stale_sum(id).filter(|sum| *sum == LARGE + 1));
+    }
+}
+
+#[test]
+fn changed_programs_on_empty_disks_outvote_nobody() {
+    let mut site = ledgers(Kind::Files, &ALL, First, 1024);
+    site.add(LARGE);
+    site.wait_for_protection(&ALL, Stricter);
+    for id in [2, 3] {
+        site.stop(id);
+        site.wipe(id);
+        site.run(&[id], Stricter);
+        site.is_outvoted(id);
+        site.wait_for_voters(&ALL);
+    }
+    site.add(1);
+    eventually("the sum", || site.stale_sum(1).filter(|sum| *sum == LARGE + 2));
 }

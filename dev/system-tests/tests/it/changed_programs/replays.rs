@@ -8,15 +8,15 @@ use raft_rsm::{StopReason, block_on};
 use test_cluster::{Kind, assert_fails};
 use test_support::wait_until;
 
-use super::ledger::Program::{self, First, Panicking, Reworded, Stricter, Unordered};
+use super::ledger::Program::{self, First, Panicking, Quiet, Reworded, Stricter, Unordered};
 use super::ledger::{LARGE, Ledger, Phase, moved};
 use super::steps::{
-    ALL, OFTEN, OTHER_RESPONSES, Site, Steps, ledgers, ledgers_with_databases, options,
+    ALL, OFTEN, OTHER_RESULTS, Site, Steps, ledgers, ledgers_with_databases, options,
 };
 
 const MOVED: &str = "`Phase::Sold` would be read as `Paying`";
 
-/// The log has fewer than ten entries, and the nodes have confirmed their responses.
+/// The log has fewer than ten entries, and the last one is an undisputed record.
 fn confirmed(check_entries: u64) -> Site {
     confirm(ledgers(Kind::Files, &ALL, First, check_entries))
 }
@@ -35,7 +35,7 @@ fn refuse(site: &mut Site, ids: &[u64], program: Program) -> Option<u64> {
     for id in ids {
         assert_eq!(site.stale_sum(*id), None);
         let reason = site.problem(*id);
-        assert!(reason.contains(OTHER_RESPONSES), "{reason}");
+        assert!(reason.contains(OTHER_RESULTS), "{reason}");
         let (_, rest) = reason.split_once("RAFT_ACCEPT_CHANGE=").unwrap();
         value = rest.split(' ').next().unwrap().parse().ok();
     }
@@ -53,7 +53,7 @@ fn changed_replay_is_refused_at_each_start_and_does_no_harm() {
     assert_eq!(fs::read(site.path("1/.baseline")).unwrap(), baseline);
     site.run(&ALL, First);
     site.all_show(LARGE + 1);
-    site.wait_for(&ALL, |status| status.snapshot.is_none() && status.replay_differs_at.is_none());
+    site.wait_for(&ALL, |status| status.snapshot.is_none());
 }
 
 #[test]
@@ -69,9 +69,10 @@ fn refused_replay_leaves_no_wrong_database() {
 #[test]
 fn changed_replay_of_a_single_voter_is_refused() {
     let mut site = ledgers(Kind::Files, &[1], First, 1024);
+    // The node records its last results when it stops.
     site.add(LARGE);
-    site.wait_for_protection(&[1], Stricter);
     refuse(&mut site, &[1], Stricter);
+    refuse(&mut site, &[1], Quiet);
     let value = refuse(&mut site, &[1], Reworded);
     site.run(&[1], First);
     site.all_show(LARGE + 1);
@@ -81,20 +82,26 @@ fn changed_replay_of_a_single_voter_is_refused() {
 }
 
 #[test]
-fn replay_that_differs_from_an_unconfirmed_one_is_a_warning() {
-    // A caller gets its response before the node records the checksum, so an immediate stop could miss it.
-    let add_and_record = |site: &Site, amount| {
-        site.add(amount);
-        site.wait_for(&[1], |status| status.applied == status.last.index);
-    };
+fn changed_replay_is_refused_while_a_voter_is_down() {
     let mut site = ledgers(Kind::Files, &ALL, First, 1024);
     site.stop(3);
-    add_and_record(&site, LARGE);
-    site.stop(1);
-    site.trial(1, Stricter).unwrap();
-    site.run(&[1], Stricter);
-    site.wait_for(&[1], |status| status.replay_differs_at.is_some());
-    assert_eq!(site.stale_sum(1), Some(1));
+    site.add(LARGE);
+    site.wait_for_protection(&[1], Stricter);
+    refuse(&mut site, &[1], Stricter);
+}
+
+#[test]
+fn changed_replay_is_refused_on_hosts_and_on_an_own_storage() {
+    for kind in [Kind::Hosts, Kind::OwnStorage] {
+        let mut site = ledgers(kind, &ALL, First, 1024);
+        site.add(LARGE);
+        site.all_show(LARGE + 1);
+        site.wait_for_record(&ALL);
+        site.run(&[3], Quiet);
+        assert!(site.problem(3).contains("builds another state"));
+        site.run(&[3], First);
+        site.all_show(LARGE + 1);
+    }
 }
 
 #[test]
@@ -103,9 +110,7 @@ fn first_stale_answer_after_a_restart_has_the_last_command() {
         let mut site = ledgers(Kind::Files, ids, First, 1024);
         site.add(LARGE);
         site.all_show(LARGE + 1);
-        site.wait_for(ids, |status| {
-            status.applied == status.last.index && status.durable == status.applied
-        });
+        site.wait_for_record(ids);
         site.stop_all();
         site.run(&[1], First);
         assert_eq!(site.stale_sum(1), Some(LARGE + 1));
@@ -148,14 +153,14 @@ fn disabled_check_refuses_no_replay() {
 }
 
 #[test]
-fn missing_foreign_or_damaged_baseline_skips_one_check() {
+fn missing_foreign_or_damaged_baseline_skips_no_comparison() {
     let mut site = confirmed(1024);
     site.stop_all();
     fs::rename(site.path("1/.baseline"), site.path("2/.baseline")).unwrap();
     fs::write(site.path("3/.baseline"), "damaged").unwrap();
-    site.run(&ALL, Reworded);
+    refuse(&mut site, &ALL, Reworded);
+    site.run(&ALL, First);
     site.all_show(LARGE + 1);
-    site.wait_for_protection(&ALL, First);
 }
 
 /// Each step restarts some nodes, while the others compare their responses.
@@ -177,9 +182,15 @@ fn accepts_one_change(steps: &[&[u64]], snapshots: &[u64]) {
         site.all_show(count * LARGE + 1);
         site.wait_for(&ALL, |status| status.outvoted.is_empty() && status.diverged.is_none());
     }
+    // A new node must not have to replay the commands of the previous program.
+    site.wait_for(&ALL, |status| status.snapshot.is_some());
     // The value is used up, so the next change is checked.
-    site.run(&[1], Stricter);
-    site.wait_for(&[1], |status| status.replay_differs_at.is_some());
+    wait_until("a command after the snapshot", || {
+        site.add(LARGE);
+        site.wait_for_record(&ALL);
+        site.trial(1, Stricter).is_err_and(|it| it.contains(OTHER_RESULTS))
+    });
+    refuse(&mut site, &[1], Stricter);
 }
 
 #[test]

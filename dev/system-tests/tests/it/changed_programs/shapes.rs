@@ -13,9 +13,9 @@ use raft_rsm::{ClientError, NodeId, StopReason, block_on};
 use test_cluster::{GROUP, Kind, assert_fails};
 use test_support::{eventually, wait_until};
 
-use super::ledger::Program::First;
-use super::ledger::{Ledger, Phase, moved};
-use super::steps::{Site, Steps, ledgers, options, todays_value};
+use super::ledger::Program::{First, Stricter};
+use super::ledger::{LARGE, Ledger, Phase, moved};
+use super::steps::{OTHER_RESULTS, Site, Steps, ledgers, options, todays_value};
 
 const ONE: NodeId = NodeId(1);
 const MOVED: &str = "`Phase::Sold` would be read as `Paying`";
@@ -141,4 +141,26 @@ fn restored_node_refuses_a_moved_variant_in_the_snapshot() {
     wait_until("the stop", || !node.status().running);
     let reason = block_on(node.stopped());
     assert_matches!(&reason, StopReason::Unreadable { problem } if problem.contains(MOVED));
+}
+
+#[test]
+fn restored_node_refuses_a_changed_replay() {
+    let mut site = ledgers(Kind::Files, &[1], First, 1024);
+    site.add(LARGE);
+    site.stop(1);
+    Inspection::back_up(&site.path(1), &site.path("backup")).unwrap();
+    let mut node = restored(&site.path("backup"), false);
+    node.run(&[1], Stricter);
+    assert!(node.problem(1).contains(OTHER_RESULTS));
+}
+
+#[test]
+fn host_refuses_a_moved_variant_in_the_snapshot() {
+    let mut site = ledgers(Kind::Hosts, &[1], First, 0);
+    block_on(site.nodes[&1].snapshot()).unwrap();
+    site.stop(1);
+    let mut changed =
+        site.for_program(|_| Ledger::<Phase, _>::new(First, moved::Phase::Sold, false));
+    changed.set_host_options(|_, host| host.without_healing()).start(1);
+    assert!(changed.problem(1).contains(MOVED));
 }

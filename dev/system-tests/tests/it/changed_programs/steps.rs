@@ -1,12 +1,11 @@
 //! The steps that the tests take on a site of [`Ledger`].
 
-use std::assert_matches;
 use std::time::UNIX_EPOCH;
 
 use raft_rsm::storage::Inspection;
-use raft_rsm::{Consistency, Options, StopReason, block_on, with_causes};
+use raft_rsm::{Consistency, NodeId, Options, block_on, with_causes};
 use test_cluster::Kind;
-use test_support::{eventually, wait_until};
+use test_support::eventually;
 
 use super::ledger::{Ledger, Phase, Program};
 
@@ -18,7 +17,7 @@ pub(super) const ALL: [u64; 3] = [1, 2, 3];
 pub(super) const OFTEN: u64 = 4;
 
 /// The part of a refusal that names a changed `apply`.
-pub(super) const OTHER_RESPONSES: &str = "gives other responses";
+pub(super) const OTHER_RESULTS: &str = "than the first run did";
 
 pub(super) fn options(
     check_entries: u64,
@@ -45,7 +44,7 @@ pub(super) fn ledgers_with_databases(check_entries: u64) -> Site {
     found(Site::stopped(Kind::Files, ALL.len(), machines(Program::First, true)), check_entries)
 }
 
-fn machines(program: Program, has_database: bool) -> impl Fn(u64) -> Ledger {
+pub(super) fn machines(program: Program, has_database: bool) -> impl Fn(u64) -> Ledger {
     move |_| Ledger::new(program, Phase::Sold, has_database)
 }
 
@@ -72,11 +71,12 @@ pub(super) trait Steps {
 
     fn all_show(&self, sum: u64);
 
-    fn diverges(&self, id: u64);
+    /// Waits until this node lists itself as outvoted, and checks that it answers nothing.
+    fn is_outvoted(&self, id: u64);
 
     fn trial(&self, id: u64, program: Program) -> Result<Ledger, String>;
 
-    /// Waits until these nodes have stored a confirmed checksum that `program` would not repeat.
+    /// Waits until these nodes have stored an undisputed record that `program` would not repeat.
     fn wait_for_protection(&self, ids: &[u64], program: Program);
 }
 
@@ -111,12 +111,9 @@ impl Steps for Site {
     }
 
     #[track_caller]
-    fn diverges(&self, id: u64) {
-        if self.kind() == Kind::Hosts {
-            wait_until("the stop", || self.problem(id).contains("has diverged"));
-        } else {
-            assert_matches!(self.stop_reason(id), StopReason::Diverged { .. });
-        }
+    fn is_outvoted(&self, id: u64) {
+        self.wait_for(&[id], |status| status.running && status.outvoted.contains(&NodeId(id)));
+        assert_eq!(self.stale_sum(id), None);
     }
 
     fn trial(&self, id: u64, program: Program) -> Result<Ledger, String> {
@@ -129,7 +126,7 @@ impl Steps for Site {
     fn wait_for_protection(&self, ids: &[u64], program: Program) {
         for id in ids {
             eventually("a refusal", || {
-                self.trial(*id, program).err().filter(|it| it.contains(OTHER_RESPONSES))
+                self.trial(*id, program).err().filter(|it| it.contains(OTHER_RESULTS))
             });
         }
     }

@@ -246,14 +246,9 @@ fn refused_response_is_corrected_by_a_new_command() {
 
     let mut site = started::<Old>();
     assert_says(&propose(&site, &Old::Sell).unwrap_err(), &["docs/types.md"]);
+    site.wait_for_record(&ALL);
     let reason = fail_upgrade::<_, InPlace>(&mut site);
-    // The replay is refused only if the node had recorded the confirmed responses before it stopped.
-    if reason.contains("gives other responses") {
-        assert_says(&reason, &["start the previous program"]);
-    } else {
-        assert_says(&reason, &["has diverged", "start the previous program on each node"]);
-    }
-
+    assert_says(&reason, &["gives other responses", "start the previous program"]);
     let site = upgrade(site);
     assert_eq!(propose(&site, &New::Sell2), Ok(Some(New::Sold2 { note: None })));
     assert_all_have(&site, &[New::Sell, New::Sell2]);

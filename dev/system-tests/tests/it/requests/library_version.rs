@@ -33,7 +33,7 @@ impl<const VERSION: u32> StateMachine for HasDate<VERSION> {
 fn assert_first_command_has_date<const VERSION: u32>(site: &Site<HasDate<VERSION>>) {
     assert_eq!(block_on(site.client.propose_once(b"first", &())), Ok(true));
     let ids = Vec::from_iter(site.nodes.keys().copied());
-    site.wait_for(&ids, |status| status.library_version == 4);
+    site.wait_for(&ids, |status| status.library_version >= 4);
 }
 
 fn version_max_does_not_hold_the_library_back(kind: Kind) {

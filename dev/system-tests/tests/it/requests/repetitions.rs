@@ -77,6 +77,7 @@ fn repetition_passes_a_full_quota_at_each_node(kind: Kind) {
     let numbered = |sequence| SessionRequest { session, sequence, answered_below: 0 };
     assert_eq!(block_on(site.client.propose_once(b"first", &guests())), Ok(seats(1)));
     assert_eq!(block_on(site.leader().propose_in_session(numbered(0), guests())), Ok(seats(2)));
+    site.wait_for_record(&site.ids());
     let last = site.leader().status().last;
 
     let refused = || Err(ProposeError::NotAdmitted { problem: FULL.to_owned() });

@@ -68,6 +68,8 @@ fn add(shop: &mut Shop, _: &Context, item: u8) -> u8 {
 fn data_of<M: StateMachine<Command = u8>>(machine: M) -> TempDir {
     let data = tempfile::tempdir().unwrap();
     let options = patient(ServeOptions::auto(&members(1), NodeId(1), data.path()));
+    // With a record in the log, the trial of an edited program would fail.
+    let options = options.options(|options| options.divergence_check_entries = 0);
     let raft = block_on(on_pipes(&Pipes::default())(1, options).serve(machine)).unwrap();
     for item in 0..COMMANDS {
         if item == COMMANDS / 2 {

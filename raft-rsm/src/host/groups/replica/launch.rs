@@ -132,8 +132,6 @@ async fn launch(
         if machine.machine.commits() {
             replica.reach(|it| it.has_database = true);
         }
-        // The host has used this option at its own start.
-        options.accept_change = None;
         options.verify_start &= replica.age == Age::Stored;
         if let Some(mut damage) = damage {
             // Release the permit, so that another replica can start. The search for a voter that can send the

@@ -35,6 +35,7 @@ fn queued(queue: &Queue) -> Vec<String> {
         Work::Query(query) => format!("answer {}", query.id.0),
         Work::EndWaits => "end waits".to_owned(),
         Work::KeepQueries(ids) => format!("keep {}", ids.len()),
+        Work::Hashed(_) => "hashed".to_owned(),
         Work::Commit => "commit".to_owned(),
         Work::Scrub => "scrub".to_owned(),
         Work::TryMigrations { .. } => "try migrations".to_owned(),

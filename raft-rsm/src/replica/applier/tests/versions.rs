@@ -101,9 +101,8 @@ fn old_and_new_version_have_equal_checksums_during_upgrade() {
     for applier in [&mut old, &mut new] {
         carry_out(applier, [old_commands()]);
     }
-    let marks_of_old = marks(&old);
-    assert_eq!(marks_of_old.len(), 2);
-    assert_eq!(marks(&new), marks_of_old);
+    assert_matches!(old.checksum.value(), Some(1..));
+    assert_eq!(new.checksum.value(), old.checksum.value());
 }
 
 #[test]

@@ -153,6 +153,12 @@ impl Queries {
         callers.for_each(|caller| caller.answer(Err(error.clone())));
     }
 
+    pub(super) fn fail_one(&mut self, id: QueryId, error: QueryError) {
+        if let Some(caller) = self.take(id) {
+            caller.answer(Err(error));
+        }
+    }
+
     /// Returns whether the caller of a query still waits for its answer.
     pub(crate) fn is_awaited(&self, id: QueryId) -> bool {
         self.caller(id).is_some_and(|caller| !caller.respond.is_gone())

@@ -21,7 +21,7 @@ impl Duties {
 
     pub(crate) fn begin_shutdown(&mut self, state: &mut State) {
         state.queued = state.queued.next();
-        self.shutdown.begin(state.now, state, &Callers::default()).unwrap();
+        self.shutdown.begin(state.now, state, &Callers::default(), false).unwrap();
     }
 
     pub(crate) fn settle_versions(&mut self, state: &mut State) {

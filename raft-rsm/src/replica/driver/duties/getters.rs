@@ -63,15 +63,9 @@ impl Duties {
     /// Updates the fields of the status that the duties own.
     pub(crate) fn publish(&self, status: &mut Status, state: &State) {
         status.knows_removal = self.is_removed();
-        match &self.divergence {
-            Some(divergence) => divergence.publish(status),
-            None => {
-                status.diverged = None;
-                status.outvoted.clear();
-            }
-        }
-        if let Some(recording) = &self.recording {
-            recording.publish(status, state);
+        match &self.checks {
+            Some(checks) => checks.publish(status, state),
+            None => status.responses_compared = state.compares_results().then_some(state.applied),
         }
         status.machine_hangs = self.apply_stall.hangs();
         status.disk_full = self.disk_space.is_full();

@@ -2,7 +2,7 @@
 //!
 //! A leader first waits for the transfer of its leadership, for at most one election timeout, and keeps answering
 //! callers during this time. A node that has applied entries early also uses this time to write them to its disk.
-//! The only voter answers the commands in its log itself. A former leader answers the commands that it has
+//! The only voter answers the commands in its log itself, and records their results. A former leader answers the commands that it has
 //! accepted. A node with none of these tasks stops at once.
 
 use std::time::Duration;
@@ -34,10 +34,11 @@ impl Shutdown {
         asked_at: Duration,
         state: &State,
         callers: &Callers,
+        owes_record: bool,
     ) -> Result<(), StopReason> {
         let transfers = state.node.transferring().is_some();
         let owes_answers = !state.leads() && callers.wait_for_entries();
-        let wait = if answers_alone(state, callers) {
+        let wait = if answers_alone(state, callers, owes_record) {
             state.options.shutdown_timeout.saturating_sub(state.now.saturating_sub(asked_at))
         } else if transfers || owes_answers || state.is_ahead_of_disk() {
             let timeout = state.election_timeout();
@@ -58,10 +59,15 @@ impl Shutdown {
     }
 
     /// Returns [`StopReason::Shutdown`] if the node is shutting down and may stop now.
-    pub(super) fn settle(&self, state: &State, callers: &Callers) -> Result<(), StopReason> {
+    pub(super) fn settle(
+        &self,
+        state: &State,
+        callers: &Callers,
+        owes_record: bool,
+    ) -> Result<(), StopReason> {
         let Some(until) = self.leaving_until else { return Ok(()) };
         let has_handed_over = !state.leads() && !callers.wait_for_entries();
-        let has_no_successor = stays_leader(state) && !answers_alone(state, callers);
+        let has_no_successor = stays_leader(state) && !answers_alone(state, callers, owes_record);
         let is_done = (has_handed_over || has_no_successor) && !state.is_ahead_of_disk();
         if until <= state.now && state.is_ahead_of_disk() {
             tracing::warn!(node = %state.node.id(), "the disk is too slow: only other nodes have the latest commands");
@@ -73,11 +79,11 @@ impl Shutdown {
     }
 }
 
-/// Whether this node leads as the only voter, and callers wait for entries in its log.
-fn answers_alone(state: &State, callers: &Callers) -> bool {
+/// Whether this node leads as the only voter, and callers wait for entries in its log, or a record is missing.
+fn answers_alone(state: &State, callers: &Callers, owes_record: bool) -> bool {
     state.leads()
         && votes_alone(state.node.configuration(), state.node.id())
-        && callers.wait_for_entries()
+        && (callers.wait_for_entries() || owes_record)
 }
 
 #[cfg(test)]
@@ -99,8 +105,8 @@ mod tests {
         exchange(&mut state, &mut others);
         assert!(!state.leads());
         let mut shutdown = Shutdown::default();
-        assert_eq!(shutdown.begin(state.now, &state, &callers), Ok(()));
-        assert_eq!(shutdown.settle(&state, &callers), Ok(()));
-        assert_eq!(shutdown.settle(&state, &Callers::default()), Err(StopReason::Shutdown));
+        assert_eq!(shutdown.begin(state.now, &state, &callers, false), Ok(()));
+        assert_eq!(shutdown.settle(&state, &callers, false), Ok(()));
+        assert_eq!(shutdown.settle(&state, &Callers::default(), false), Err(StopReason::Shutdown));
     }
 }

@@ -180,7 +180,7 @@ impl SnapshotSending {
                 self.refusals.forget(to);
                 return false;
             }
-            if is_silent || snapshots.has_nothing_to_send() {
+            if is_silent || state.is_outvoted || snapshots.has_nothing_to_send() {
                 return true;
             }
             if is_streamed && state.now < snapshots.refuses_until() {

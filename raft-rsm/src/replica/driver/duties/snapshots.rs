@@ -62,6 +62,8 @@ pub(super) struct Snapshots {
     /// Whether the program may be wrong. A long replay then causes no snapshot, so that the operator has time to
     /// start the previous program.
     pub(super) is_state_suspect: bool,
+    /// A new node would refuse an earlier snapshot or log, because the program has changed since.
+    pub(super) outdated_before: LogIndex,
     pub(super) location: StateLocation,
     /// A witness stores only stubs. Each of its compactions is pending at first, because it takes no snapshot for
     /// a caller or for a short replay.
@@ -117,6 +119,7 @@ impl Snapshots {
             uncompacted: None,
             pending: None,
             is_state_suspect: false,
+            outdated_before: LogIndex::ZERO,
             location: stored.location,
             is_witness: state.options.witness,
             newest: stored.snapshot,
@@ -262,6 +265,10 @@ impl Snapshots {
         if self.compaction.is_building() {
             return None;
         }
+        if state.is_outvoted && callers.wait_for_next_snapshot() {
+            callers.snapshot_begun();
+            callers.snapshot_ended(&Err(SnapshotError::Outvoted));
+        }
         let now = state.now;
         let log = self.measure_log(state, disk);
         self.is_applied = self.is_applied_in(&log);
@@ -270,11 +277,12 @@ impl Snapshots {
         let is_sending = sending.are_running() || sending.live_follower_waits(now);
         let wants_short_replay = self.replay_due_at().is_some_and(|at| at <= now);
         let replays_long = wants_short_replay && may_fit && !is_sending && !self.is_state_suspect;
+        let is_outdated = log.snapshot < self.outdated_before && !self.is_state_suspect;
         let node = Situation {
             now,
             active_version: state.in_force.machine,
             image_bytes: self.is_applied.then_some(self.image_bytes),
-            has_grown: self.compaction.is_due(&log) || replays_long,
+            has_grown: self.compaction.is_due(&log) || replays_long || is_outdated,
             is_awaited: self.location != StateLocation::Folder && sending.live_follower_waits(now),
             log_bytes: log.bytes,
             streamed_bytes: sending.streamed_bytes(),
@@ -329,7 +337,7 @@ impl Snapshots {
     /// records whether this duty waits for the log on disk to catch up.
     fn may_store(&mut self, state: &State) -> bool {
         self.waits_for_disk = state.is_ahead_of_disk();
-        !self.waits_for_disk && !state.is_unchecked()
+        !self.waits_for_disk && !state.checks_replay()
     }
 
     pub(super) fn waits_for_disk(&self) -> bool {

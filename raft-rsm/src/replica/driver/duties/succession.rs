@@ -19,6 +19,7 @@
 //! - Priorities move the role only upwards, and not soon after an operator has moved it.
 
 use std::cmp::Reverse;
+use std::fmt::Display;
 use std::time::Duration;
 
 use raft_core::{LogIndex, NodeId, Replication};
@@ -134,7 +135,8 @@ impl Succession {
             Reason::Impaired(own) => {
                 self.impairments_paused_until = after_timeouts(TRANSFER_EACH_TIMEOUTS, state);
                 // After a restart, any voter may win the election before it has restored its state.
-                warn_if!(own != Impairment::Restoring, %node, %to, "this node {own}; transferring leadership");
+                let why: &dyn Display = if state.is_outvoted { &"is outvoted" } else { &own };
+                warn_if!(own != Impairment::Restoring, %node, %to, "this node {why}; transferring leadership");
             }
             Reason::MachineHangs(index) => tracing::warn!(
                 %node, %index, %to,

@@ -17,7 +17,8 @@ use crate::panics::message_of;
 use crate::replica::applier::{Opened, Staged};
 use crate::replica::bookmark::{Bookmark, read_state};
 use crate::replica::machine::Machine;
-use crate::user_types::shape::{self, StateShapes};
+use crate::replica::program_check::GO_BACK;
+use crate::user_types::shape;
 use crate::{Restorer, versions};
 
 /// The most chunks that wait for the thread. A slower restorer delays the transfer.
@@ -31,6 +32,8 @@ pub(crate) struct Staging {
     pub(super) program_version: u32,
     /// The last entry that the machine's database had when the node started.
     pub(super) opened_at: LogIndex,
+    /// The latest accepted change at the start of the node.
+    pub(super) accepted: u64,
 }
 
 impl Staging {
@@ -38,6 +41,7 @@ impl Staging {
         machine: &dyn Machine,
         own_version: u32,
         database: Option<&Opened>,
+        accepted: u64,
     ) -> Option<Arc<Staging>> {
         let bookmark = database.and_then(|database| database.bookmark.as_ref());
         Some(Arc::new(Staging {
@@ -45,6 +49,7 @@ impl Staging {
             own_version,
             program_version: machine.version(),
             opened_at: bookmark.map_or(LogIndex::ZERO, Bookmark::index),
+            accepted,
         }))
     }
 
@@ -72,11 +77,11 @@ impl Staging {
             let mut image = Pipe { arriving, chunk: Bytes::new() }.take(image_bytes);
             let (header, sessions) = read_state(&mut image, self.own_version)?;
             let read = || versions::read_in(header.version, || self.restorer.read(&mut image));
-            let (replace, shapes) = shape::while_reading(&StateShapes::default(), "", read);
-            let replace = replace?;
+            let stored = header.provenance.types_unless(self.accepted);
+            let replace = shape::while_reading(stored, GO_BACK, read)?;
             // So the thread ends before the transfer only after an error.
             io::copy(&mut image, &mut io::sink())?;
-            Ok(Box::new(Staged { meta, header, sessions, replace, shapes }))
+            Ok(Box::new(Staged { meta, header, sessions, replace }))
         };
         let thread = thread::Builder::new().name("raft-restore".to_owned()).spawn(stage).ok()?;
         Some(Restoring { chunks, thread })

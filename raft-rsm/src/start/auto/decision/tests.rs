@@ -7,7 +7,12 @@ use crate::testing::status::new_status;
 
 static LIST: LazyLock<Cluster> = LazyLock::new(|| "1=h:1,2=h:2,3=h:3".parse().unwrap());
 
-static NAMELESS: Program = Program { service: None, migrations: Vec::new(), commands: None };
+static NAMELESS: Program = Program {
+    service: None,
+    migrations: Vec::new(),
+    commands: None,
+    latest_migrations: Vec::new(),
+};
 
 /// Node `id` has the incarnation `10 * id`.
 fn own(id: u64) -> Own<'static> {
@@ -66,8 +71,12 @@ fn only_the_lowest_listed_node_founds() {
 #[test]
 fn witness_founds_no_cluster_of_two_services() {
     let named = |id, name: &str| {
-        let program =
-            &Program { service: Some(name.to_owned()), migrations: Vec::new(), commands: None };
+        let program = &Program {
+            service: Some(name.to_owned()),
+            migrations: Vec::new(),
+            commands: None,
+            ..Program::default()
+        };
         Answer::Empty(Empty::of(&Own { program, ..own(id) }))
     };
     let decide = |third| decides(&own(1), [empty(1), named(2, "apples"), third]);

@@ -35,6 +35,8 @@ fn healthy(template: &Status, count: u64) -> Survey {
         status.configuration = Configuration::of_members((1..=count).map(member), [], []);
         status.commit = LogIndex(10);
         status.applied = LogIndex(10);
+        status.responses_compared = None;
+        status.library_version = status.library_version_known;
         status.version_waits_for.clear();
         status.impaired.clear();
         (status.id, Ok(status))
@@ -170,7 +172,7 @@ fn cause(kind: Kind, survey: &mut Survey) {
         Kind::NotAdded => survey.outsider().configuration = Configuration::default(),
         Kind::Diverged => survey.at(2).diverged = Some(from_fields(json!([3, 7]))),
         Kind::Outvoted => survey.at(1).outvoted.push(two),
-        Kind::ReplayDiffers => survey.at(2).replay_differs_at = Some(LogIndex(7)),
+        Kind::NotCompared => (1..=3).for_each(|id| survey.at(id).library_version = 4),
         Kind::Forgetful => survey.at(1).forgetful.push(two),
         Kind::MigrationFails => {
             survey.at(2).migration_trial = Some(from_fields(json!([2, "no such table"])))

@@ -4,7 +4,6 @@ use raft_rsm::SnapshotView;
 use raft_rsm::raft_core::{LogIndex, Term};
 
 use super::*;
-use crate::event::Digest;
 use crate::history::Ended;
 
 /// Answers a command with its index, and a query with the log time in seconds.
@@ -46,6 +45,8 @@ fn log() -> Vec<(u32, Told<Bytes>)> {
             index: LogIndex(index),
             term: Term(1),
             time: Duration::from_secs(2 * index + 1),
+            version: 1,
+            date: None,
         },
         at: Duration::from_secs(2 * index),
         command: command.map(|command| (encode(&command).unwrap(), Digest(0))),

@@ -150,7 +150,12 @@ mod tests {
     use crate::testing::status::new_status;
 
     fn program(name: &str) -> Program {
-        Program { service: Some(name.to_owned()), migrations: Vec::new(), commands: None }
+        Program {
+            service: Some(name.to_owned()),
+            migrations: Vec::new(),
+            commands: None,
+            ..Program::default()
+        }
     }
 
     fn newcomer() -> Newcomer {

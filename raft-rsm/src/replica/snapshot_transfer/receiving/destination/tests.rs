@@ -15,7 +15,15 @@ const STATE: &str = "the state of the machine";
 
 fn image(version: u32, library: u32) -> Vec<u8> {
     let time = Duration::ZERO;
-    let header = ImageHeader { version, library, date_offset: 0, skipped: 0, time, checksum: None };
+    let header = ImageHeader {
+        version,
+        library,
+        date_offset: 0,
+        skipped: 0,
+        time,
+        checksum: None,
+        provenance: Default::default(),
+    };
     let mut image = Vec::new();
     header.write_to(&mut image).unwrap();
     Sessions::default().freeze().write_to(&mut image).unwrap();
@@ -38,8 +46,13 @@ impl Follower {
                 Ok(())
             })
         });
-        let staging =
-            Staging { restorer, own_version: 2, program_version: 2, opened_at: LogIndex::ZERO };
+        let staging = Staging {
+            accepted: 0,
+            restorer,
+            own_version: 2,
+            program_version: 2,
+            opened_at: LogIndex::ZERO,
+        };
         Follower { staging: Arc::new(staging), has_folder: true, has_room_for_copy: true }
     }
 

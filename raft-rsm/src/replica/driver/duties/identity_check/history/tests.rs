@@ -75,7 +75,7 @@ fn survivor_refuses_snapshot_and_checksum_of_stranger() {
     };
     assert_eq!(history.admit(&chunk(&second), None), Admission::Unknown);
     assert_eq!(history.admit(&chunk(&members(&[11, 20, 3], &[])), None), Admission::Admitted);
-    let checksum = Packet::Peer { from, to, message: PeerMessage::Compared };
+    let checksum = Packet::Peer { from, to, message: PeerMessage::ChecksumQuestion };
     assert_eq!(history.admit(&checksum, None), Admission::Admitted);
     history.judge(&status(11, &second));
     assert_eq!(history.admit(&checksum, None), Admission::Stranger);
