@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Runtime;
 use crate::panics::catch;
+use crate::user_types::canonical;
 
 /// The longest time that a poll waits at a node. The limit lets the subscriber notice soon if its node is cut
 /// off: each new poll is a linearizable query, so it succeeds only if the node is in contact with a majority.
@@ -49,8 +50,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// ```
 ///
 /// - The first item is the current answer. Each further item has a greater index and a different answer, even
-///   after a failover. Answers are compared in their serialized form, so an unchanged answer that contains a
-///   `HashMap` might be delivered again.
+///   after a failover. Answers are compared in their serialized form, in which the order of a hash table does not count.
 /// - There is no item while [`StateMachine::is_ready`](crate::StateMachine::is_ready) returns `false`. With
 ///   the default `is_ready`, the node reruns the query even after unrelated commands, about ten times a
 ///   second under load. To avoid this work, let `is_ready` return `true` only if the answer might have
@@ -228,7 +228,7 @@ impl<A: Serialize> Subscriber<A> {
             self.position = position;
         }
         let Some(answer) = answer else { return Ok(None) };
-        let own = catch("encoding the answer", || postcard::to_allocvec(&answer));
+        let own = catch("encoding the answer", || canonical::sorted(&answer));
         let own = own.map_err(|reason| SubscriptionError::Failed { reason })?;
         let own = own.ok().map(|bytes| digest(&bytes));
         // An answer that cannot be serialized cannot be compared, so it counts as new.

@@ -36,6 +36,6 @@ pub use crate::codec::host_message::HostMessage;
 pub use crate::codec::peer_message::PeerMessage;
 pub use crate::deduplication::SessionRequest;
 pub use crate::replica::raft::numbered::NumberedCommands;
-pub use crate::user_types::encode::canonical_bytes;
+pub use crate::user_types::encode::{canonical_bytes, state_hash};
 pub use crate::user_types::shape::text::shape_of;
 pub use crate::versions::{from_bytes_in, to_bytes_in};

@@ -15,7 +15,7 @@
 //! | [`state`] | the snapshot image of a state that implements `Serialize` and `Deserialize` |
 
 pub(crate) mod budget;
-mod canonical;
+pub(crate) mod canonical;
 pub(crate) mod check;
 mod containers;
 pub(crate) mod encode;

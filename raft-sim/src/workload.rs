@@ -24,7 +24,7 @@ use crate::event::{Digest, Event, FAILED, Listener};
 use crate::executor::Executor;
 use crate::history::{Ended, OperationId};
 use crate::model::Model;
-use crate::model::machine::{MachineModel, Request};
+use crate::model::machine::{MachineModel, Request, fixed_context};
 use crate::observed::{ObservedMachine, Told};
 use crate::random::Random;
 
@@ -96,9 +96,9 @@ pub trait Workload: Sized + Send + Sync + 'static {
     }
 
     /// Returns a digest of the state that must be equal on all replicas that have applied the same
-    /// entries. `None`: states are not compared.
-    fn state(&self, _machine: &Self::Machine) -> Option<Digest> {
-        None
+    /// entries. `None`: states are not compared. The default compares what real nodes compare.
+    fn state(&self, machine: &Self::Machine) -> Option<Digest> {
+        raft_rsm::testing::state_hash(machine, &fixed_context::<Self::Machine>()).map(Digest)
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) fn append<T: Serialize>(value: &T, bytes: &mut Vec<u8>) -> Result<boo
 
 /// Returns postcard's bytes for `value`, in which the items of each hash table are sorted by their bytes.
 #[inline]
-pub(super) fn sorted<T: Serialize>(value: &T) -> Result<Vec<u8>> {
+pub(crate) fn sorted<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     Writer::<SORTED> { bytes: &mut bytes, ignores_order: &Cell::new(false), type_name: "" }
         .part(value)?;

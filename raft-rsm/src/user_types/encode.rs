@@ -44,6 +44,14 @@ pub fn canonical_bytes<T: Serialize>(value: &T) -> Result<Vec<u8>, crate::CodecE
     crate::versions::write_in_lowest(write).0.map_err(crate::error::CodecError)
 }
 
+/// Returns the value by which the nodes compare the state of `machine`: its digest, or else a hash of the state that
+/// it gives to [`checked_snapshot_of`](crate::checked_snapshot_of).
+#[cfg(feature = "testing")]
+pub fn state_hash(machine: &impl crate::StateMachine, context: &crate::Context) -> Option<u64> {
+    let hash = || super::state::CheckedParts::created_by(|| machine.snapshot()).1.hash();
+    machine.digest(context).or_else(|| hash().map(u64::from))
+}
+
 impl<T: Serialize> Encode for T {
     fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()> {
         let serialize = || postcard::serialize_with_flavor(self, Append(buffer));

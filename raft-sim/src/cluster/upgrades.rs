@@ -40,14 +40,13 @@ pub(super) struct Versions {
 }
 
 impl AnyCluster {
-    /// Gives all nodes the newest program. A node that runs an older one is killed, and must be
+    /// Gives all nodes the newest program. A node that holds a version back is killed, and must be
     /// started again.
     pub(crate) fn install_newest(&self) {
         let mut older = Vec::new();
         for (id, node) in self.nodes().iter_mut() {
-            node.setup.options.version_max = u32::MAX;
-            let Versions { now, has_faulty_migration, .. } = node.versions;
-            older.extend((now < self.program().version() || has_faulty_migration).then_some(*id));
+            let limit = std::mem::replace(&mut node.setup.options.version_max, u32::MAX);
+            older.extend((limit < u32::MAX).then_some(*id));
         }
         older.into_iter().for_each(|id| self.crash(id, Crash::Killed));
     }
@@ -119,6 +118,8 @@ impl Node {
             let drawn = match random.index(4) {
                 _ if self.lives <= 1 => before,
                 0 | 1 => before,
+                // Without the option, the library's version rises too.
+                2 if in_force == newest => u32::MAX,
                 2 => newest,
                 _ => u32::try_from(random.index(newest as usize + 1)).unwrap_or(newest),
             };

@@ -27,7 +27,7 @@ use crate::observed::Told;
 /// Returns the context that [`MachineModel`] passes with every command in [`Model::step`]. The linearizability
 /// checker tries the commands in other orders than that of the log, so they have no real index, term and
 /// time.
-fn fixed_context<M: StateMachine>() -> Context {
+pub(crate) fn fixed_context<M: StateMachine>() -> Context {
     let version = M::version();
     let date = Some(UNIX_EPOCH);
     Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO, version, date }

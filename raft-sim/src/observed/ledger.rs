@@ -35,9 +35,8 @@ pub(crate) struct Ledger {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The entries with serialized commands, each with the version of the state machine that was in
-    /// force.
-    entries: BTreeMap<LogIndex, (u32, Told<Bytes>)>,
+    /// The entries with serialized commands.
+    entries: BTreeMap<LogIndex, Told<Bytes>>,
     difference: Option<String>,
     /// Counters of events at the state machines, such as "failed commits". The key is the counter's name in
     /// the report.
@@ -50,7 +49,7 @@ impl Ledger {
         let mut inner = self.lock();
         let Inner { entries, difference, .. } = &mut *inner;
         let first = Told { context: *context, at: now, command: None };
-        let (_, entry) = entries.entry(context.index).or_insert((context.version(), first));
+        let entry = entries.entry(context.index).or_insert(first);
         if entry.context != *context {
             difference.get_or_insert_with(|| {
                 format!("two state machines were given different contexts for the same entry: {:?} and {context:?}", entry.context)
@@ -60,14 +59,14 @@ impl Ledger {
 
     /// Returns whether the command of this entry still has to be recorded.
     pub(super) fn needs_command(&self, context: &Context) -> bool {
-        self.lock().entries.get(&context.index).is_some_and(|(_, entry)| entry.command.is_none())
+        self.lock().entries.get(&context.index).is_some_and(|entry| entry.command.is_none())
     }
 
     /// Records the command of an entry, and the response of the first state machine that applied it. The
     /// responses of the other state machines are not needed, because the state machine safety checker already
     /// reports any response that differs.
     pub(super) fn applied(&self, context: &Context, command: Vec<u8>, response: Digest) {
-        if let Some((_, entry)) = self.lock().entries.get_mut(&context.index) {
+        if let Some(entry) = self.lock().entries.get_mut(&context.index) {
             entry.command = Some((command.into(), response));
         }
     }
@@ -82,14 +81,13 @@ impl Ledger {
 
     /// Returns the index of the first command that a state machine has applied.
     pub(crate) fn first_command(&self) -> Option<LogIndex> {
-        let has_command = |(_, told): &&(u32, Told<Bytes>)| told.command.is_some();
-        self.lock().entries.values().find(has_command).map(|(_, told)| told.context.index)
+        self.lock().entries.values().find(|it| it.command.is_some()).map(|it| it.context.index)
     }
 
     /// Returns all entries, in log order.
     pub(crate) fn told<M: StateMachine>(&self) -> Vec<Told<M::Command>> {
         let inner = self.lock();
-        let told = inner.entries.values().map(|(_, Told { context, at, command })| {
+        let told = inner.entries.values().map(|Told { context, at, command }| {
             let command = command.as_ref().and_then(|(command, response)| {
                 Some((postcard::from_bytes(command).ok()?, *response))
             });
@@ -101,7 +99,7 @@ impl Ledger {
     /// Returns all entries in log order, with serialized commands. Each entry comes with the
     /// version of the state machine that was in force.
     pub(crate) fn log(&self) -> Vec<(u32, Told<Bytes>)> {
-        self.lock().entries.values().cloned().collect()
+        self.lock().entries.values().map(|it| (it.context.version(), it.clone())).collect()
     }
 
     /// Describes the first case in which two state machines received different contexts for the

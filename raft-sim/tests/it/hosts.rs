@@ -1,5 +1,6 @@
 //! Runs hosts with faults, while operators create, move and destroy their groups.
 
+mod checks;
 mod damage;
 mod evidence;
 mod healing;

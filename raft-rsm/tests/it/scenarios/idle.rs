@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use raft_sim::Simulation;
-use raft_sim::registers::Registers;
+use raft_sim::registers::{Registers, Write};
 
-use super::harness::SECOND;
+use super::harness::{SECOND, run, unchanged};
 
 /// The time in seconds after which a leader is elected and all nodes know it.
 const SETTLED_AFTER: f64 = 5.0;
@@ -53,4 +53,24 @@ fn idle_cluster_sends_heartbeats_and_writes_nothing() {
     near("HeartbeatResponse", expected);
     near("delivered", expected * 2);
     assert_eq!(counts.len(), 3, "{counts:?}");
+}
+
+#[test]
+fn only_two_checks_follow_the_last_command() {
+    run(3, 0..3, Registers::default, unchanged, |harness| async move {
+        let leader = harness.one_leader().await;
+        harness.sleep(5 * SECOND).await;
+        let last = || harness.cluster.status(leader).unwrap().last.index.0;
+        let before = last();
+        harness.propose(leader, Write { register: 0, version: 0, value: vec![1] });
+        harness.sleep(5 * SECOND).await;
+        assert_eq!(last() - before, 3);
+        // A follower that returns reports its results again, but they are no news.
+        let follower = harness.after(leader, 1);
+        harness.crash(follower);
+        harness.start(follower);
+        harness.sleep(100 * SECOND).await;
+        assert_eq!(last() - before, 3);
+        assert!(harness.connected().iter().all(|it| it.responses_compared == Some(it.commit)));
+    });
 }

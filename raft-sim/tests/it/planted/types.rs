@@ -105,6 +105,7 @@ fn run_pairs(seed: u64, is_careless: bool) -> Result<(), String> {
 fn hash_tables_pass_unless_the_state_depends_on_their_order() {
     for seed in 0..4 {
         assert_eq!(run_pairs(seed, false), Ok(()));
-        assert!(run_pairs(seed, true).is_err(), "seed {seed}");
+        let failure = run_pairs(seed, true).unwrap_err();
+        assert!(failure.contains("outvoted") || failure.contains("states differ"), "{failure}");
     }
 }

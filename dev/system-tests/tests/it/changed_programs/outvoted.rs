@@ -78,6 +78,27 @@ fn node_in_memory_stays_out_until_the_previous_program_runs() {
 }
 
 #[test]
+fn faulty_leader_outvotes_itself_and_hands_over() {
+    for kind in [Kind::Files, Kind::Hosts] {
+        let mut site = ledgers(kind, &ALL, First, 1024);
+        site.run(&[3], Stricter);
+        site.add(1);
+        wait_until("the leadership of node 3", || {
+            _ = block_on(site.leader().transfer_leadership(Some(NodeId(3))));
+            site.leader_id() == 3
+        });
+        outvote_node_3(&site);
+        site.wait_for(&[1, 2], |status| {
+            status.outvoted == [NodeId(3)] && status.leader.is_some_and(|it| it != NodeId(3))
+        });
+        site.add(1);
+        for id in [1, 2] {
+            eventually("the sum", || site.stale_sum(id).filter(|sum| *sum == LARGE + 3));
+        }
+    }
+}
+
+#[test]
 fn outvoted_node_stays_out_while_its_peers_are_down() {
     for kind in [Kind::Files, Kind::OwnStorage] {
         let mut site = with_outvoted_node(kind);
