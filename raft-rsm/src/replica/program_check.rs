@@ -123,14 +123,27 @@ impl ProgramCheck {
             );
         }
         let snapshot = log.snapshot.as_ref().map_or_default(|meta| meta.last);
+        // A later snapshot has come from a leader, and an operator has chosen a recovered state.
+        if let Some((index, _, _, last, _)) = found.outvoted
+            && snapshot.index <= last.index.max(index)
+            && found.incarnation == Some(log.incarnation)
+        {
+            return Err(format!(
+                "this node was outvoted at entry {index} under an earlier release of the library; run that release \
+                 until `status --check` passes, or let this node join with an empty disk"
+            ));
+        }
+        let confirmed = last_confirmed(&found, log, snapshot);
         Ok(ProgramCheck {
             is_accepted: value.is_some(),
-            confirmed: last_confirmed(&found, log, snapshot),
+            confirmed,
             baseline: Baseline {
                 incarnation: Some(log.incarnation),
                 accepted: found.accepted,
                 commands,
                 state: found.state.filter(|(last, _)| *last == snapshot),
+                // No record in the log covers the responses before version 5.
+                checksums: Vec::from_iter(confirmed),
                 ..Baseline::default()
             },
             command_change: changes.other,

@@ -51,7 +51,7 @@ pub(crate) struct Baseline {
     pub(crate) checksums: Vec<Recorded>,
     /// The voters whose responses have differed from this node's. While there is any, no checksum counts.
     pub(crate) differing: BTreeMap<NodeId, LogIndex>,
-    /// This field is no longer read.
+    /// Where a majority had another checksum: the index, both checksums, the end of the log, and an unused flag.
     pub(crate) outvoted: Option<(LogIndex, Option<u32>, u32, EntryId, bool)>,
 }
 

@@ -89,3 +89,22 @@ fn accepted_change_drops_all_checksums() {
     assert_eq!(check.baseline, Baseline { accepted: Some(Accepted::new(500)), ..confirmed(&[]) });
     assert!(check.confirmed.is_none());
 }
+
+#[test]
+fn confirmed_checksum_stays_until_a_snapshot_covers_it() {
+    let stored = begin(confirmed(&[id(1, 4), id(1, 5)]), &log(None), None).baseline;
+    assert_eq!(expected(stored.clone(), &log(None)), Some(id(1, 5)));
+    assert_eq!(begin(stored, &log(Some(id(1, 5))), None).baseline, confirmed(&[]));
+}
+
+#[test]
+fn node_that_an_earlier_release_has_outvoted_needs_a_later_snapshot() {
+    let outvoted = Some((LogIndex(5), Some(1), 2, id(1, 8), true));
+    let starts_with = |snapshot| {
+        let found = Baseline { outvoted, ..confirmed(&[]) };
+        let acceptance = Acceptance { given: None, hours_since_1970: 500 };
+        ProgramCheck::begin(Some(found), &log(snapshot), CommandShapes::default(), acceptance)
+            .is_ok()
+    };
+    assert_eq!([None, Some(id(1, 8)), Some(id(1, 9))].map(starts_with), [false, false, true]);
+}

@@ -84,7 +84,7 @@ where
             Program::First => 0..1,
             Program::Stricter => return Vec::new(),
             Program::Quiet => return vec![0],
-            Program::Reworded => 1..2,
+            Program::Reworded => 1..3,
             Program::Unordered => 0..100,
             Program::Panicking => panic!("a planned panic"),
         };

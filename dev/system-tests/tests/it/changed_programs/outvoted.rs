@@ -83,10 +83,7 @@ fn faulty_leader_outvotes_itself_and_hands_over() {
         let mut site = ledgers(kind, &ALL, First, 1024);
         site.run(&[3], Stricter);
         site.add(1);
-        wait_until("the leadership of node 3", || {
-            _ = block_on(site.leader().transfer_leadership(Some(NodeId(3))));
-            site.leader_id() == 3
-        });
+        site.lead(3);
         outvote_node_3(&site);
         site.wait_for(&[1, 2], |status| {
             status.outvoted == [NodeId(3)] && status.leader.is_some_and(|it| it != NodeId(3))
@@ -241,6 +238,18 @@ fn listed_voter_is_released_by_an_acceptance_or_a_disabled_check() {
         site.run(&[3], Reworded);
         all_agree(&site);
     }
+}
+
+#[test]
+fn listed_voter_with_a_disabled_check_is_released_without_a_majority() {
+    let mut site = with_differing_node_3(Reworded);
+    site.set_options(options(0, None));
+    site.run(&[2, 3], Reworded);
+    wait_until("the release", || {
+        site.lead(1);
+        site.add(0);
+        site.nodes[&1].status().outvoted.is_empty()
+    });
 }
 
 #[test]

@@ -6,12 +6,12 @@ use std::fs;
 use raft_rsm::storage::Inspection;
 use raft_rsm::{StopReason, block_on};
 use test_cluster::{Kind, assert_fails};
-use test_support::wait_until;
+use test_support::{eventually, wait_until};
 
 use super::ledger::Program::{self, First, Panicking, Quiet, Reworded, Stricter, Unordered};
 use super::ledger::{LARGE, Ledger, Phase, moved};
 use super::steps::{
-    ALL, OFTEN, OTHER_RESULTS, Site, Steps, ledgers, ledgers_with_databases, options,
+    ALL, OFTEN, OTHER_RESULTS, Site, Steps, ledgers, ledgers_with_databases, options, todays_value,
 };
 
 const MOVED: &str = "`Phase::Sold` would be read as `Paying`";
@@ -206,6 +206,25 @@ fn value_accepts_a_change_that_first_shows_during_the_rollout() {
 #[test]
 fn value_accepts_one_change_at_once_on_different_snapshots() {
     accepts_one_change(&[&ALL], &[3]);
+}
+
+#[test]
+fn repeated_command_from_an_accepted_rollout_outvotes_nobody() {
+    let mut site = ledgers_with_databases(OFTEN);
+    site.set_options(options(OFTEN, Some(todays_value())));
+    // Node 3 stores the response of the previous program.
+    for ids in [&[1, 2][..], &[3], &[]] {
+        site.run(ids, Reworded);
+        eventually("a response", || {
+            block_on(site.client.propose_once(b"name", &(LARGE, Phase::Sold))).ok()
+        });
+        site.all_show(LARGE + 1);
+        if ids.len() < 2 {
+            site.add(0);
+            site.wait_for_record(&ALL);
+        }
+    }
+    site.wait_for(&ALL, |status| status.outvoted.is_empty());
 }
 
 #[test]

@@ -64,6 +64,9 @@ pub(super) trait Steps {
     /// Proposes the command through node 1.
     fn add(&self, amount: u64);
 
+    /// Transfers the leadership to this node.
+    fn lead(&self, id: u64);
+
     /// Adds enough entries for a comparison of the states.
     fn compare(&self);
 
@@ -90,6 +93,13 @@ impl Steps for Site {
 
     fn add(&self, amount: u64) {
         self.propose_at(1, &(amount, Phase::Sold));
+    }
+
+    fn lead(&self, id: u64) {
+        eventually("the leadership", || {
+            _ = block_on(self.leader().transfer_leadership(Some(NodeId(id))));
+            self.nodes[&id].leadership()
+        });
     }
 
     fn compare(&self) {

@@ -108,7 +108,10 @@ impl<'a> Tally<'a> {
         let mut undisputed = [None; 2];
         for aspect in ASPECTS {
             let record = &mut next.records[aspect];
-            record.outvoted.retain(|id| self.state.is_member(*id));
+            let takes_part = |it: &&Participant| it.measured[aspect] != Some(Measured::Off);
+            record
+                .outvoted
+                .retain(|id| self.members.iter().filter(takes_part).any(|it| it.id == *id));
             if aspect == Aspect::State && !states_are_ready {
                 continue;
             }
@@ -180,7 +183,7 @@ impl<'a> Tally<'a> {
         record.latest = Some(Point { index: self.last.asked[aspect], checksum });
         let differs = |it: &&Participant| match it.measured[aspect].and_then(Measured::checksum) {
             Some(own) => own != checksum,
-            None => record.outvoted.contains(&it.id) && it.measured[aspect] != Some(Measured::Off),
+            None => record.outvoted.contains(&it.id),
         };
         record.outvoted = self.members.iter().filter(differs).map(|it| it.id).collect();
         record.outvoted.sort_unstable();
