@@ -7,10 +7,11 @@ use std::path::Path;
 
 /// The top modules, from the lowest layer to the highest. A module may use all lower layers. Only
 /// the modules of the lowest layer may use other modules of their own layer.
-const LAYERS: [&str; 8] = [
+const LAYERS: [&str; 9] = [
     "access addresses consistency database deduplication error grace identity maps membership options \
-     panics program quoted runtime state_machine status subscription sync trouble versions witness",
+     panics program quoted runtime state_machine status sync trouble versions witness",
     "user_types",
+    "subscription",
     "codec",
     "storage transport",
     "client replica rows",

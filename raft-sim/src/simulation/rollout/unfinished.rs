@@ -64,7 +64,7 @@ impl Story {
         let (changed, old) = self.divide(voters, members);
         emit(&self.cluster, format!("an accepted change, {changed:?}"));
         if self.rollout.random.chance(0.5) {
-            self.propose(Command::Affected).await;
+            self.work_with_affected_command().await;
         }
         self.guard.enter(Phase::Accepted);
         let value = (WALL_ORIGIN + self.cluster.now()).as_secs() / 3600;
