@@ -19,7 +19,7 @@ pub(super) enum Program {
     Stricter,
     /// Refuses the amount, but gives the usual response.
     Quiet,
-    /// Adds the amount, but gives another response.
+    /// Adds the amount, but gives a longer response.
     Reworded,
     /// Adds the amount, and responds with a list in random order.
     Unordered,
@@ -84,7 +84,10 @@ where
             Program::First => 0..1,
             Program::Stricter => return Vec::new(),
             Program::Quiet => return vec![0],
-            Program::Reworded => 1..3,
+            Program::Reworded => {
+                self.state.0 += amount;
+                return vec![1, 1];
+            }
             Program::Unordered => 0..100,
             Program::Panicking => panic!("a planned panic"),
         };
