@@ -27,9 +27,10 @@ pub(crate) fn is_database_full(message: &str) -> bool {
     message.contains(&format!("{DATABASE_FAILED}: {}", ErrorKind::StorageFull))
 }
 
-/// Returns whether `message` reports that a running node has found damage in its rows.
+/// Returns whether `message` reports that a running node has found damage in its rows. After a restart, the
+/// damage may show first in a replay that differs.
 pub(crate) fn is_damage_of_rows(message: &str) -> bool {
-    ["a row does not match its checksum", "a row is lost", "their sum differs"]
+    ["a row does not match its checksum", "a row is lost", "their sum differs", "the first run did"]
         .iter()
         .any(|text| message.contains(text))
 }
