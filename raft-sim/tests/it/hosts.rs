@@ -15,11 +15,11 @@ use std::process::Command;
 
 use raft_sim::hosts::{Setup, run_groups, run_seeds};
 
-/// Returns whether `event` happens in a run of `seed`. That depends on the exact order of events, so the run is varied
+/// Returns whether `event` happens in a run of `draw`. That depends on the exact order of events, so the run is varied
 /// with each of these numbers of further groups.
-fn happens(seed: u64, mut crowds: std::ops::Range<u64>, event: &str) -> bool {
+fn happens(draw: impl Fn() -> Setup, mut crowds: std::ops::Range<u64>, event: &str) -> bool {
     crowds.any(|crowd| {
-        let mut setup = Setup::draw(seed);
+        let mut setup = draw();
         setup.crowd = crowd;
         run_groups(setup, |_| ()).unwrap().contains_key(event)
     })
@@ -36,7 +36,7 @@ fn groups_survive_the_first_seeds() {
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn overloaded_group_recovers_once_the_operator_ends_a_verification() {
-    assert!(happens(17_004_897, 1..8, "verifications that the operator ends"));
+    assert!(happens(|| Setup::draw(17_004_897), 1..8, "verifications that the operator ends"));
 }
 
 /// In this run, the target of an abandoned move loses its directory, and then a voter loses its disk.
@@ -68,13 +68,20 @@ fn wiped_host_succeeds_a_departing_leader_in_time() {
 /// the other founders start. A second host then loses data before the first election.
 #[test]
 fn hosts_report_a_new_group_that_has_lost_two_founders() {
-    assert!(happens(22_001_496, 8..16, "groups that lose their majority during their creation"));
+    let event = "groups that lose their majority during their creation";
+    assert!(happens(|| Setup::draw(22_001_496), 8..16, event));
 }
 
 /// In this run, the operator drains a host just after the disk of the only target has been full.
 #[test]
 fn drain_succeeds_just_after_a_full_disk() {
-    assert!(happens(17_002_376, 1..40, "drains just after a full disk"));
+    let draw = || {
+        let mut setup = Setup::draw(17_002_376);
+        // Checks change the order of events.
+        setup.divergence_check_entries = 0;
+        setup
+    };
+    assert!(happens(draw, 1..8, "drains just after a full disk"));
 }
 
 /// In this run, the subscriptions take longer after each batch than a client's command may wait.

@@ -140,7 +140,8 @@ fn unchanged_answer_gives_no_item() {
 
 #[test]
 fn idle_subscription_waits_at_the_node() {
-    let cluster = Cluster::start(1, Table::default);
+    // A check would end a poll, as each entry does.
+    let cluster = Cluster::start_with(1, Table::default, |it| it.divergence_check_entries = 0);
     write(&cluster, 'a', 1);
     let (client, seen) = observed(&cluster);
     let mut stream = client.subscribe(&Query::Get('a'));

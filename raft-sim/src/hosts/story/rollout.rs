@@ -29,8 +29,8 @@ impl Story<'_> {
         let random = &mut world.random("rollout");
         let hosts = &self.shuffled_hosts(random)[..3];
         let host = hosts[0];
-        let is_drawn =
-            world.setup.divergence_check_entries <= CHECK_ENTRIES_MAX && random.chance(SHARE);
+        let checks_often = (1..=CHECK_ENTRIES_MAX).contains(&world.setup.divergence_check_entries);
+        let is_drawn = checks_often && random.chance(SHARE);
         if !is_drawn || !world.happens("changed machine", host) {
             return;
         }
