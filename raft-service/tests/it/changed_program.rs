@@ -117,7 +117,8 @@ impl Supervisor {
             for error in &self.nodes[id - 1].errors {
                 assert!(error.contains(REFUSAL) && !error.contains("empty"), "{error}");
             }
-            assert_ne!(self.check().0, 0);
+            // Without a leader, the check may wait for its whole timeout.
+            assert_ne!(self.site.raftctl("status --check --timeout 5").run().code, Some(0));
         }
     }
 
