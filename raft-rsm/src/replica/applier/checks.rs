@@ -149,7 +149,9 @@ impl Applier {
             let is_kept =
                 |at| at_start.into_iter().chain([&check]).any(|it| it.refers_to(aspect, at));
             comparison.own[aspect].retain(|(at, _)| is_kept(*at));
-            let expected = at_start.filter(|it| it.accepted >= self.checks.accepts);
+            // A replica that was outvoted before may have stored its wrong state, so its program is not to blame.
+            let is_suspect = !self.checks.is_outvoted;
+            let expected = at_start.filter(|it| is_suspect && it.accepted >= self.checks.accepts);
             let expected = expected.and_then(|it| it.records[aspect].undisputed);
             if comparison.differs(aspect, expected.filter(|it| it.index == index)) == Some(true) {
                 return Err(self.refuse_replay(aspect, index));

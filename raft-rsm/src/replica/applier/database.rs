@@ -144,6 +144,7 @@ impl Applier {
         self.has_new_time = true;
         self.checksum.restored(header.checksum);
         self.applied = meta.last;
+        self.changed_at = meta.last.index;
         self.configuration = meta.configuration;
         self.checks.last_command = header.provenance.last_command;
         self.replace_comparison(header.provenance.comparison);

@@ -83,7 +83,11 @@ impl Applier {
     pub(super) fn query(&mut self, query: Query) {
         let may_wait =
             query.wait_until.is_some_and(|until| until > self.shared.tasks.runtime.now());
+        let unchanged =
+            self.machine_index(self.changed_at)..=self.machine_index(self.applied.index);
+        let is_current = |seen: Position| seen.digest.is_some() && unchanged.contains(&seen.index);
         match may_wait {
+            true if query.seen.is_some_and(is_current) => self.waiting.push(query),
             true => self.answer_if_ready(query, LogIndex::ZERO),
             false => self.answer_query(query),
         }
@@ -149,6 +153,9 @@ impl Applier {
 
     /// Answers the waiting queries for which the machine has become ready since the last call.
     pub(super) fn answer_ready_queries(&mut self) {
+        if self.changed_at <= self.waited_for {
+            return;
+        }
         let since = mem::replace(&mut self.waited_for, self.applied.index);
         let since = self.machine_index(since);
         let mut waiting = mem::take(&mut self.waiting);

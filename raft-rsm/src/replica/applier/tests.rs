@@ -1,5 +1,6 @@
 use std::any::Any;
 use std::assert_matches;
+use std::cell::Cell;
 use std::io::{self, Read, Write};
 
 use futures::executor::block_on;
@@ -19,6 +20,7 @@ use crate::runtime::ThreadRuntime;
 use crate::storage::MemoryStorage;
 use crate::{Context, SnapshotView, StateMachine};
 
+mod checks;
 mod copies;
 mod versions;
 
@@ -32,6 +34,9 @@ struct Times {
     restores: usize,
     /// The index and the log time of each call of `advance`.
     advanced: Vec<(u64, Duration)>,
+    /// The calls of `is_ready`.
+    questions: Cell<usize>,
+    due: Option<Duration>,
 }
 
 impl StateMachine for Times {
@@ -51,7 +56,12 @@ impl StateMachine for Times {
     }
 
     fn is_ready(&self, (): &(), _: LogIndex) -> bool {
+        self.questions.update(|count| count + 1);
         false
+    }
+
+    fn due(&self) -> Option<Duration> {
+        self.due
     }
 
     fn advance(&mut self, context: &Context) {
