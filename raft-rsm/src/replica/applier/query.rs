@@ -83,9 +83,8 @@ impl Applier {
     pub(super) fn query(&mut self, query: Query) {
         let may_wait =
             query.wait_until.is_some_and(|until| until > self.shared.tasks.runtime.now());
-        let unchanged =
-            self.machine_index(self.changed_at)..=self.machine_index(self.applied.index);
-        let is_current = |seen: Position| seen.digest.is_some() && unchanged.contains(&seen.index);
+        let [from, to] = [self.changed_at, self.applied.index].map(|it| self.machine_index(it));
+        let is_current = |it: Position| it.digest.is_some() && (from..=to).contains(&it.index);
         match may_wait {
             true if query.seen.is_some_and(is_current) => self.waiting.push(query),
             true => self.answer_if_ready(query, LogIndex::ZERO),

@@ -46,6 +46,16 @@ enum Demand {
     Now,
 }
 
+/// The part of [`Checks`] that each pass publishes. It is kept outside their box, because on a host with many groups,
+/// each look into that box misses the processor's cache.
+#[derive(Copy, Clone, Default)]
+pub(super) struct Outline {
+    /// `None` if all applied commands were compared.
+    pub(super) compared: Option<LogIndex>,
+    pub(super) is_accepting: bool,
+    pub(super) has_dispute: bool,
+}
+
 /// All times are on the runtime's clock.
 #[derive(Default)]
 pub(super) struct Checks {
@@ -151,18 +161,10 @@ impl Checks {
 
 /// Results.
 impl Checks {
-    pub(super) fn has_dispute(&self) -> bool {
-        let Checked { check, is_outvoted, .. } = &self.checked;
-        *is_outvoted || check.split.is_some() || check.outvoted().next().is_some()
-    }
-
     /// Returns the end of an accepted change, once the voters have compared their results after it.
     pub(super) fn finished_change(&self) -> LogIndex {
-        if self.checked.check.compared >= self.accepted_at {
-            self.accepted_at
-        } else {
-            LogIndex::ZERO
-        }
+        let is_compared = self.checked.check.compared >= self.accepted_at;
+        if is_compared { self.accepted_at } else { LogIndex::ZERO }
     }
 
     /// Returns whether this leader has a check under way, or will write one without a further command.
@@ -173,16 +175,17 @@ impl Checks {
         self.proposed.is_some() || self.has_plans || self.demand > Demand::Never || is_hashing
     }
 
-    pub(super) fn publish(&self, status: &mut Status, state: &State) {
-        let Checked { check, accepts, last_command, .. } = &self.checked;
-        let compared = if *last_command <= check.compared { state.applied } else { check.compared };
-        let takes_part = state.compares_results() && !check.is_accepting && accepts.is_none();
-        status.responses_compared = takes_part.then_some(compared);
-        status.outvoted.clear();
-        if !self.has_dispute() || state.options.divergence_check_entries == 0 {
-            status.diverged = None;
-            return;
+    pub(super) fn outline(&self) -> Outline {
+        let Checked { check, accepts, last_command, is_outvoted, .. } = &self.checked;
+        Outline {
+            compared: Some(check.compared).filter(|it| it < last_command),
+            is_accepting: check.is_accepting || accepts.is_some(),
+            has_dispute: *is_outvoted || check.split.is_some() || check.outvoted().next().is_some(),
         }
+    }
+
+    pub(super) fn publish_dispute(&self, status: &mut Status, state: &State) {
+        let check = &self.checked.check;
         let own = status.id;
         let others = check.outvoted().filter(|id| *id != own);
         status.outvoted.extend(others.chain(state.is_outvoted.then_some(own)));

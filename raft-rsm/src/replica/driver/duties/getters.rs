@@ -63,9 +63,14 @@ impl Duties {
     /// Updates the fields of the status that the duties own.
     pub(crate) fn publish(&self, status: &mut Status, state: &State) {
         status.knows_removal = self.is_removed();
+        let takes_part = state.compares_results() && !self.outline.is_accepting;
+        status.responses_compared =
+            takes_part.then(|| self.outline.compared.unwrap_or(state.applied));
+        status.outvoted.clear();
+        let shows_dispute = self.outline.has_dispute && state.options.divergence_check_entries > 0;
         match &self.checks {
-            Some(checks) => checks.publish(status, state),
-            None => status.responses_compared = state.compares_results().then_some(state.applied),
+            Some(checks) if shows_dispute => checks.publish_dispute(status, state),
+            Some(_) | None => status.diverged = None,
         }
         status.machine_hangs = self.apply_stall.hangs();
         status.disk_full = self.disk_space.is_full();
