@@ -165,7 +165,11 @@ pub fn finish() {
 /// Prints an error of the command line, or the requested help. Returns the exit code.
 pub fn usage(error: &clap::Error) -> ExitCode {
     let text = error.to_string();
-    if error.kind() == ErrorKind::ValueValidation {
+    if error.use_stderr() && text.contains("PRIVATE KEY-----") {
+        tell(
+            "error: an argument is the text of a key, which is not shown here; give the path of its file",
+        );
+    } else if error.kind() == ErrorKind::ValueValidation {
         // The first paragraph of clap's message says what is wrong and what is expected. The other
         // paragraphs give general advice on usage, which does not help with a wrong value.
         tell(&one_line(text.split("\n\n").next().unwrap_or_default()));

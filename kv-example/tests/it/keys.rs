@@ -54,3 +54,42 @@ fn key_serves_nodes_witness_commands_and_curl() {
     assert!(curl("shop.test", &[]).ok().text().contains("unauthenticated"));
     assert_eq!(curl("shop.test", &["--cert", &foreign]).text(), "");
 }
+
+#[test]
+fn text_of_a_key_in_the_place_of_its_path_is_not_shown() {
+    let cluster = Cluster::new(PROGRAM, 1, &[]);
+    run(&["key", &cluster.path("cluster.key")]).ok();
+    let text = cluster.read("cluster.key");
+    let secret = text.lines().nth(1).unwrap();
+    let mut commands = [
+        cluster.node_command(1, &["--init"]),
+        cluster.command(&["status"]),
+        cluster.command(&["status", "--tls", &text]),
+        cluster.command(&["status", "--tls", secret]),
+    ];
+    for command in &mut commands {
+        let ran = Ran::of(command.env("RAFT_TLS", &text));
+        ran.fails_last(2, &["not shown"]);
+        assert!(!ran.stderr.contains(secret), "{ran:?}");
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn key_can_come_from_a_pipe() {
+    let mut cluster = Cluster::new(PROGRAM, 2, &[]);
+    let key = cluster.path("cluster.key");
+    run(&["key", &key]).ok();
+    let piped = |mut command: Command| {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        std::io::copy(&mut std::fs::File::open(&key).unwrap(), &mut writer).unwrap();
+        command.env("RAFT_TLS", "/dev/stdin").stdin(reader);
+        command
+    };
+    for id in [1, 2] {
+        let mut node = piped(cluster.node_command(id, &["--init"]));
+        cluster.spawn(id, &mut node);
+    }
+    Ran::of(&mut piped(cluster.command(&["put", "k", "v"]))).ok();
+    Ran::of(&mut piped(cluster.command(&["status", "--check"]))).ok();
+}

@@ -1,7 +1,7 @@
 //! Tests of nodes without a key, and of other users of their machine. Only root can act as another user.
 
 use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -77,4 +77,56 @@ fn user_reaches_node_of_another_only_if_both_agree() {
     let mut get = shared.command(BOB, &cluster, &["get", "k"]);
     Ran::of(&mut get).fails(2, &["the port belongs to user 40001"]);
     assert_eq!(Ran::of(get.env("RAFT_INSECURE", "true")).ok().text(), "v\n");
+
+    let Some(mut unshare) = in_user_namespace(BOB, "--map-root-user") else { return };
+    unshare.arg(shared.program()).args(["get", "k", "--cluster", &cluster.members]);
+    Ran::of(&mut unshare).fails(2, &["outside of this user namespace"]);
+}
+
+/// Returns a command that takes a program, and runs it in a new user namespace.
+fn in_user_namespace(user: u32, option: &str) -> Option<Command> {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.uid(user).gid(user).current_dir("/").arg(option);
+        command
+    };
+    if !unshare().arg("true").output().is_ok_and(|it| it.status.success()) {
+        test_support::skip("users cannot create user namespaces");
+        return None;
+    }
+    Some(unshare())
+}
+
+#[test]
+fn node_that_cannot_name_its_own_user_does_not_start() {
+    let Some(shared) = Shared::new() else { return };
+    let Some(mut unshare) = in_user_namespace(ALICE, "--user") else { return };
+    let cluster = Cluster::new(PROGRAM, 1, &[]);
+    unshare.current_dir(&shared.0).arg(shared.program());
+    unshare.args(["node", "--init", "--id", "1", "--data", "data", "--cluster", &cluster.members]);
+    Ran::of(&mut unshare).fails_last(2, &["even the own user", "raftctl key"]);
+}
+
+#[test]
+fn key_of_another_owner_is_refused_only_if_all_users_can_read_it() {
+    let Some(shared) = Shared::new() else { return };
+    let mut cluster = Cluster::new(PROGRAM, 1, &[]);
+    let folder = shared.0.path().join("secrets");
+    fs::create_dir(&folder).unwrap();
+    let key = folder.join("cluster.key");
+    Ran::of(Command::new(PROGRAM).arg("key").arg(&key)).ok();
+    cluster.restart_with(1, &["--init", "--tls", key.to_str().unwrap()]);
+    let key = folder.join("copy.key");
+    fs::copy(folder.join("cluster.key"), &key).unwrap();
+    symlink(&key, shared.0.path().join("copy")).unwrap();
+    let put = |folder_mode, key_mode| {
+        for (path, mode) in [(&folder, folder_mode), (&key, key_mode)] {
+            chown(path, None, Some(ALICE)).unwrap();
+            fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+        }
+        Ran::of(&mut shared.command(ALICE, &cluster, &["put", "k", "v", "--tls", "copy"]))
+    };
+    put(0o755, 0o440).ok();
+    put(0o750, 0o644).ok();
+    put(0o755, 0o644).fails(2, &["copy: the key has the mode 644", "chmod o-rw"]);
 }

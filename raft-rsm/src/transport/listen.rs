@@ -64,12 +64,9 @@ pub fn bind_name(
 /// Opens one port on each of these addresses that this machine has. Returns at least one socket, and those on
 /// loopback addresses last. If the addresses have port 0, all sockets get the same free port.
 ///
-/// An address at which the port is in use is left out with a warning, because the others may be all that peers
-/// and clients need.
-///
 /// # Errors
-/// `access` refuses one of the addresses. Or the port cannot be opened at any address, or is in use at a public one
-/// and open only on loopback addresses.
+/// `access` refuses one of the addresses. Or the port cannot be opened at any address, or is in use at one of them,
+/// where a caller would reach another program.
 pub fn bind_addresses(mut addresses: Vec<SocketAddr>, access: PortAccess) -> io::Result<Bound> {
     addresses.iter().try_for_each(|address| access.check_listen(*address))?;
     addresses.sort_by_key(|address| !is_public(address));
@@ -88,9 +85,7 @@ pub fn bind_addresses(mut addresses: Vec<SocketAddr>, access: PortAccess) -> io:
 fn bind_each(addresses: &[SocketAddr]) -> io::Result<Bound> {
     let mut sockets = Bound::new();
     let mut first_error = None;
-    let mut in_use = Vec::new();
     for mut address in addresses.iter().copied() {
-        let wants_free_port = address.port() == 0;
         if let Some((first, _)) = sockets.first() {
             address.set_port(first.port());
         }
@@ -99,24 +94,11 @@ fn bind_each(addresses: &[SocketAddr]) -> io::Result<Bound> {
         }
         match bind(address) {
             Ok(socket) => sockets.push(socket),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                if wants_free_port {
-                    return Err(error);
-                }
-                in_use.push((address, error));
-            }
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
             // No single kind of error means that the machine lacks the address. For example, a system without
             // IPv6 cannot even create the socket.
             Err(error) => first_error = first_error.or(Some(error)),
         }
-    }
-    for (address, error) in in_use {
-        let has_substitute =
-            sockets.iter().any(|(open, _)| is_public(open) || !is_public(&address));
-        if !has_substitute {
-            return Err(error);
-        }
-        tracing::warn!(%address, "the port is in use at this address, so a caller may reach another program there; listening on the other addresses of the name");
     }
     if sockets.is_empty() {
         let no_address = || io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
@@ -248,17 +230,15 @@ mod tests {
     /// Only Linux has all addresses of 127.0.0.0/8.
     #[cfg(target_os = "linux")]
     #[test]
-    fn port_is_opened_on_all_addresses_at_which_it_is_free() {
+    fn port_is_opened_on_all_addresses_and_never_shared() {
         let sockets =
             bind_addresses(addresses(&["127.0.0.2", "127.0.0.3", "127.0.0.2"], 0)).unwrap();
         let port = sockets[0].0.port();
         assert_eq!(addresses_of(&sockets), addresses(&["127.0.0.2", "127.0.0.3"], port));
         for ips in [["127.0.0.4", "127.0.0.3"], ["127.0.0.3", "127.0.0.7"]] {
-            let rest = bind_addresses(addresses(&ips, port)).unwrap();
-            assert_eq!(rest.len(), 1);
+            let error = bind_addresses(addresses(&ips, port)).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
         }
-        let error = bind_addresses(addresses(&["127.0.0.2", "127.0.0.3"], port)).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
     }
 
     #[cfg(target_os = "linux")]

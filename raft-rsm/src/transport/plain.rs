@@ -8,7 +8,8 @@
 mod socket_owner;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
 
 /// The rule for the callers of a TCP port. The library's own ports follow it, and a program can apply it to its ports
 /// too.
@@ -30,13 +31,24 @@ impl PortAccess {
     /// Checks the address of a port before it is opened.
     ///
     /// # Errors
-    /// `PermissionDenied`, with the steps that secure the port.
+    /// `PermissionDenied`, with the steps that secure the port. That is also the result if the kernel cannot name
+    /// the users of a loopback address, because the port would refuse every caller.
     pub fn check_listen(self, address: SocketAddr) -> io::Result<()> {
-        if self == PortAccess::Anyone || !is_public(&address) {
-            return Ok(());
-        }
+        let problem = match self {
+            PortAccess::Anyone => return Ok(()),
+            PortAccess::OwnUser if is_public(&address) => {
+                format!("every machine that reaches {address} could read and change all data")
+            }
+            PortAccess::OwnUser => match own_call(address) {
+                Ok(Some(stranger)) => format!(
+                    "nobody could call, because on this system even the own user is {stranger}"
+                ),
+                // Opening the port reports an address that this machine lacks.
+                Ok(None) | Err(_) => return Ok(()),
+            },
+        };
         Err(denied(format!(
-            "without a key, every machine that reaches {address} could read and change all data. Run \
+            "without a key, {problem}. Run \
              `raftctl key cluster.key` once (services have this subcommand too), copy the file to all nodes and \
              clients, and run `export RAFT_TLS=cluster.key` there. In Rust, use `Tls::create_key` and \
              `ServeOptions::tls`. To serve plain text anyway, give --insecure (RAFT_INSECURE, \
@@ -57,7 +69,7 @@ impl PortAccess {
         }
         let stranger = match is_public(&local) {
             true => Some("on a network".to_owned()),
-            false => stranger_at(local, peer)?,
+            false => stranger_at(local, peer, false)?,
         };
         let Some(stranger) = stranger else { return Ok(()) };
         Err(denied(format!(
@@ -76,17 +88,19 @@ impl PortAccess {
     }
 
     /// Checks a dialled connection, because another user can take the port of a node that is down. Root is the
-    /// operator of every user's nodes, so its clients may call any user.
+    /// operator of every user's nodes, so its clients may call any user. Any user can become root of a user
+    /// namespace, so such a client may call only the users of that namespace.
     pub(crate) fn check_dialled(
         self,
         local: SocketAddr,
         peer: SocketAddr,
         is_client: bool,
     ) -> io::Result<()> {
-        if self == PortAccess::Anyone || (is_client && is_root()) {
+        let is_operator = is_client && is_root();
+        if self == PortAccess::Anyone || (is_operator && has_ids_for_all_users()) {
             return Ok(());
         }
-        let Some(stranger) = stranger_at(local, peer)? else { return Ok(()) };
+        let Some(stranger) = stranger_at(local, peer, is_operator)? else { return Ok(()) };
         Err(denied(format!("the port belongs to {stranger}; {GIVE_KEY}")))
     }
 }
@@ -103,13 +117,26 @@ fn denied(text: String) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
-/// Describes the user at the other end of a connection. Returns `None` for the own user and for root.
+/// Calls a free port at the IP address of `address`, and returns the result of [`stranger_at`] for that call.
+fn own_call(address: SocketAddr) -> io::Result<Option<String>> {
+    let port = TcpListener::bind((address.ip(), 0))?;
+    let local = port.local_addr()?;
+    let caller = TcpStream::connect_timeout(&local, Duration::from_secs(1))?;
+    stranger_at(local, caller.local_addr()?, false)
+}
+
+/// Describes the user at the other end of a connection. Returns `None` for the own user and for root, and if this
+/// process `is_operator`, for each user whom the kernel names.
 #[cfg(target_os = "linux")]
-fn stranger_at(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<String>> {
+fn stranger_at(
+    local: SocketAddr,
+    peer: SocketAddr,
+    is_operator: bool,
+) -> io::Result<Option<String>> {
     use self::socket_owner::Owner;
     let own = rustix::process::geteuid().as_raw();
     Ok(match socket_owner::of_peer(local, peer)? {
-        Owner::User(user) if user == own || user == 0 => None,
+        Owner::User(user) if user == own || user == 0 || is_operator => None,
         Owner::User(user) => Some(format!("user {user}, and not user {own}")),
         Owner::Unknown(why) => Some(format!("a user whom the kernel cannot name ({why})")),
     })
@@ -117,8 +144,15 @@ fn stranger_at(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<String>
 
 /// Other systems do not tell a process who has connected over TCP.
 #[cfg(not(target_os = "linux"))]
-fn stranger_at(_: SocketAddr, _: SocketAddr) -> io::Result<Option<String>> {
+fn stranger_at(_: SocketAddr, _: SocketAddr, _: bool) -> io::Result<Option<String>> {
     Ok(None)
+}
+
+fn has_ids_for_all_users() -> bool {
+    cfg_select! {
+        target_os = "linux" => socket_owner::has_ids_for_all_users(),
+        _ => true,
+    }
 }
 
 fn is_root() -> bool {

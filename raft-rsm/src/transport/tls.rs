@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `files` | reads the key file or the folder |
+//! | `secret` | keeps a private key from other users, and out of messages |
 //! | `key` | creates cluster keys, and signs certificates with them |
 //! | `credentials` | builds the rustls configurations, and verifies certificates against the certificate authorities |
 //! | `revocations` | checks the revocation lists |
@@ -22,6 +23,7 @@ mod files;
 mod key;
 mod reload;
 mod revocations;
+mod secret;
 mod self_test;
 mod unsupported;
 mod x509;
@@ -121,6 +123,8 @@ type Roles = dyn Fn(&Certificate<'_>) -> Option<Principal> + Send + Sync;
 struct Shared {
     /// The key file or the folder.
     path: PathBuf,
+    /// Whether the key has come from a source that can be read only once, such as a pipe.
+    is_read_once: bool,
     /// The node that uses the certificate, once it has started.
     owner: OnceLock<Owner>,
     /// The files from which `current` was built. The lock is held during a reload, so that an older read cannot
@@ -133,19 +137,24 @@ struct Shared {
 }
 
 impl Tls {
-    /// Reads a key file, or the files in a folder. A thread watches them until the last clone is dropped.
+    /// Reads a key file, or the files in a folder. A thread watches them until the last clone is dropped. A key
+    /// may also come from a pipe, which is read only once. On Unix, other users lose their rights on the private key.
     ///
     /// # Errors
-    /// A file is missing or invalid, or no handshake can ever succeed with the files, for example because of
-    /// an unsupported key or hash. An expired certificate is not an error. Before the function returns an
-    /// error, it waits 250 ms and reads the files again, because a renewal may be replacing them.
+    /// A file is missing or invalid, the key stays open to all users, or no handshake can ever succeed with the files,
+    /// for example because of an unsupported key or hash. An expired certificate is not an error. Before the function
+    /// returns an error, it waits 250 ms and reads the files again, because a renewal may be replacing them.
     pub fn open(path: impl Into<PathBuf>) -> Result<Tls, TlsError> {
         let path = path.into();
         let load = || {
             let files = Files::read(&path);
             Credentials::tried(&path, &files).map(|credentials| (files, credentials))
         };
-        let (files, credentials) = load().or_else(|_| {
+        let is_read_once = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
+        let (files, credentials) = load().or_else(|error| {
+            if is_read_once {
+                return Err(error);
+            }
             thread::sleep(READ_EACH);
             load()
         })?;
@@ -154,6 +163,7 @@ impl Tls {
         let shared = Arc::new(Shared {
             current: Mutex::new(Arc::new(credentials)),
             path,
+            is_read_once,
             owner: OnceLock::new(),
             files: Mutex::new(files),
             status: Mutex::new(TlsStatus { refused, ..TlsStatus::default() }),
@@ -229,6 +239,9 @@ impl Tls {
     /// that this side performs with itself. The earlier version of the refused file stays in use, and the
     /// other changed files take effect.
     pub fn reload(&self) -> Result<(), TlsError> {
+        if self.shared.is_read_once {
+            return Ok(());
+        }
         let mut used = lock(&self.shared.files);
         self.shared.adopt(&mut used, &Files::read(&self.shared.path))
     }
@@ -294,7 +307,7 @@ fn watch(shared: &Weak<Shared>) {
     let mut retry_at = None;
     loop {
         thread::sleep(READ_EACH);
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade().filter(|it| !it.is_read_once) else { return };
         let mut used = lock(&shared.files);
         let read = Files::read(&shared.path);
         let now = Instant::now();

@@ -20,7 +20,7 @@ use crate::http::guard::{Peer, Rule};
 use crate::http::json::{NoParameters, Parameters, json_response};
 use crate::http::metrics::{InFlight, of_port};
 use crate::http::origins::is_browser;
-use crate::http::probes::healthz;
+use crate::http::probes::{healthz, probe};
 use crate::http::routes::{no_method, no_route};
 use crate::http::status::{events, wants_events};
 
@@ -62,8 +62,8 @@ pub(crate) fn router(served: &Arc<Served>) -> Router {
         .route("/v1/status", get(status))
         .route("/v1/groups/{id}", get(group))
         .route("/v1/version", get(version))
-        .route("/healthz", get(healthz))
-        .route("/readyz", get(readyz))
+        .route("/healthz", probe(healthz))
+        .route("/readyz", probe(readyz))
         .route("/metrics", get(metrics))
         .with_state(Arc::clone(served))
         .fallback(no_route)

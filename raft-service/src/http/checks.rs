@@ -22,7 +22,7 @@ use super::guard::{Peer, Rule};
 use super::metrics::{InFlight, Metrics};
 use super::origins::{Origins, forbid_embedding, is_browser};
 use super::server::Node;
-use super::{head, json, machine, subscriptions};
+use super::{head, json, machine, probes, subscriptions};
 
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 
@@ -129,7 +129,7 @@ fn rule(node: &Node, route: &str, method: &Method) -> Rule {
         machine::QUERIES if method == Method::POST => Rule::Role(Access::Read),
         subscriptions::PATH if method == Method::POST || method.is_safe() => Rule::EventSource,
         _ if !method.is_safe() => Rule::Role(Access::Write),
-        "/healthz" | "/readyz" | "/leaderz" => Rule::Probe,
+        _ if probes::PATHS.contains(&route) => Rule::Probe,
         "/" => Rule::Page,
         "/cluster" | "/cluster/" if node.extras.front_page.is_some() => Rule::Page,
         _ if node.extras.event_sources.contains(&route) => Rule::EventSource,

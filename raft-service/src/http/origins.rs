@@ -15,11 +15,12 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::header::{
-    ACCEPT_LANGUAGE, AUTHORIZATION, CONTENT_TYPE, ETAG, HOST, IF_MATCH, IF_NONE_MATCH, LOCATION,
-    ORIGIN, RETRY_AFTER, USER_AGENT, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_LANGUAGE, ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, CONTENT_TYPE, ETAG, HOST,
+    IF_MATCH, IF_NONE_MATCH, LOCATION, ORIGIN, RETRY_AFTER, USER_AGENT, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use axum::middleware::map_request;
 use raft_rsm::host_in;
 use tower_http::cors::CorsLayer;
 
@@ -27,6 +28,7 @@ use super::error::HttpError;
 use super::events::LAST_EVENT_ID;
 use super::guard::Rule;
 use super::head::IDEMPOTENCY_KEY;
+use super::probes;
 
 /// How long a browser may remember the answer to a preflight request.
 const PREFLIGHT_AGE_MAX: Duration = Duration::from_mins(10);
@@ -159,8 +161,19 @@ impl Origins {
             ])
             .expose_headers([&[ETAG, LOCATION, RETRY_AFTER], exposed].concat())
             .max_age(PREFLIGHT_AGE_MAX);
-        router.layer(cors)
+        router.layer(cors).layer(map_request(keep_probe))
     }
+}
+
+/// The CORS layer would answer a probe with `OPTIONS` itself, and always with a success.
+async fn keep_probe(mut request: Request) -> Request {
+    if request.method() == Method::OPTIONS
+        && probes::PATHS.contains(&request.uri().path())
+        && !request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+    {
+        *request.method_mut() = Method::GET;
+    }
+    request
 }
 
 /// Returns whether the request has a header that only browsers send. A browser adds `Origin` to

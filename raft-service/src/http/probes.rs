@@ -5,8 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::extract::State;
+use axum::handler::Handler;
 use axum::http::StatusCode;
 use axum::response::Response;
+use axum::routing::{MethodRouter, get};
 use raft_rsm::{Consistency, NodeId, QueryError, Status, Trouble};
 use serde_json::json;
 use tokio::time::timeout;
@@ -18,6 +20,15 @@ use super::server::Node;
 /// If a query takes longer than this, the node is not ready. A query that asks the leader may also take a third
 /// of the election timeout, which is more than three round trips.
 const READY_WITHIN: Duration = Duration::from_secs(1);
+
+pub(super) const PATHS: [&str; 3] = ["/healthz", "/readyz", "/leaderz"];
+
+/// Routes a probe. HAProxy asks with `OPTIONS` by default, and takes each success for health.
+pub(crate) fn probe<T: 'static, S: Clone + Send + Sync + 'static>(
+    handler: impl Handler<T, S>,
+) -> MethodRouter<S> {
+    get(handler.clone()).options(handler)
+}
 
 /// Succeeds as long as the process runs.
 pub(crate) async fn healthz() -> Response {

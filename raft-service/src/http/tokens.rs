@@ -112,11 +112,40 @@ fn read_valid(path: &Path) -> Result<Owners, String> {
 }
 
 pub(crate) fn read(path: &Path) -> Result<String, String> {
-    text::read_file(path, FILE_BYTES_MAX).map_err(|error| {
+    let text = File::open(path).and_then(|file| {
+        #[cfg(unix)]
+        protect(&file, path)?;
+        text::read(file, FILE_BYTES_MAX)
+    });
+    text.map_err(|error| {
         let is_missing = error.kind() == io::ErrorKind::NotFound;
         let advice = if is_missing { "; the command `token` creates this file" } else { "" };
-        format!("{}: {error}{advice}", path.display())
+        let name = path.display().to_string();
+        let has_token = name.split(|it: char| !it.is_ascii_hexdigit()).any(|it| it.len() == 64);
+        let is_secret = has_token && !path.parent().is_some_and(Path::is_dir);
+        let name =
+            if is_secret { "a value that may be a token, and so is not shown" } else { &name };
+        format!("{name}: {error}{advice}")
     })
+}
+
+/// Takes the right to write from other users, who could add their own tokens. Fails if that right remains.
+#[cfg(unix)]
+fn protect(file: &File, path: &Path) -> io::Result<()> {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    let open_mode = || {
+        let found = file.metadata()?;
+        io::Result::Ok(Some(found.mode()).filter(|mode| found.is_file() && mode & 0o002 != 0))
+    };
+    let Some(mode) = open_mode()? else { return Ok(()) };
+    let _ = file.set_permissions(std::fs::Permissions::from_mode(mode & 0o755));
+    if open_mode()?.is_some() {
+        let problem =
+            "all users of this machine can add tokens to it; let its owner run `chmod o-w`";
+        return Err(io::Error::other(problem));
+    }
+    tracing::warn!(path = %path.display(), "all users could add tokens until now; check the lines of this file");
+    Ok(())
 }
 
 /// Returns the tokens of the valid lines, and an error for the first invalid line. The error does
@@ -173,7 +202,7 @@ fn edited_file_keeps_its_tokens() {
 
 #[cfg(unix)]
 #[test]
-fn new_file_is_private_and_an_old_one_keeps_its_mode() {
+fn new_file_is_private_and_only_the_owner_can_change_an_old_one() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("tokens");
     let owner = Principal::new("bob", raft_rsm::Access::Read);
@@ -181,5 +210,12 @@ fn new_file_is_private_and_an_old_one_keeps_its_mode() {
     assert!(test_support::readable_by_others(&path).is_empty());
     test_support::open_to_all(&path);
     add(&path, &owner, "t").unwrap();
-    assert!(!test_support::readable_by_others(&path).is_empty());
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o644);
+}
+
+#[test]
+fn token_in_the_place_of_the_path_is_not_shown() {
+    let secret = hash("any");
+    let error = Tokens::open(format!("t_{secret}").into()).unwrap_err();
+    assert!(error.contains("may be a token") && !error.contains(&secret), "{error}");
 }

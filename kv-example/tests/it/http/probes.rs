@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use test_support::http::{get, put};
+use test_support::http::{ask, get, put};
 use test_support::{eventually, wait_until};
 
 use super::{cluster, leader, lone_node};
@@ -20,6 +20,19 @@ fn http_status_equals_command_line_status() {
     assert_eq!(said["role"], "leader");
     get(node, "/healthz").is(200);
     assert_eq!(get(node, "/readyz").is(200).json()["leader"], 1);
+}
+
+#[test]
+fn probe_gives_each_method_of_a_checker_the_same_verdict() {
+    for options in [&[][..], &["--http-origin", "https://app.example"]] {
+        let cluster = cluster(3, options);
+        let leader = leader(&cluster);
+        for node in [1, 2, 3].map(|id| cluster.http(id)) {
+            for method in ["GET", "HEAD", "OPTIONS"] {
+                ask(node, method, "/leaderz", &[], b"").is(if node == leader { 200 } else { 503 });
+            }
+        }
+    }
 }
 
 #[test]

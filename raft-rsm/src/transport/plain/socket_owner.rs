@@ -124,7 +124,7 @@ fn field<const N: usize>(answer: &[u8; ANSWER_BYTES], at: usize) -> [u8; N] {
 }
 
 /// Returns whether the user namespace of this process maps all ids, as the initial one does.
-fn has_ids_for_all_users() -> bool {
+pub(super) fn has_ids_for_all_users() -> bool {
     let map = fs::read_to_string("/proc/self/uid_map");
     map.is_ok_and(|map| map.split_whitespace().eq(["0", "0", "4294967295"]))
 }

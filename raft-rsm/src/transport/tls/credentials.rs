@@ -174,6 +174,11 @@ fn authorities(path: &Path, files: &Files) -> Result<Vec<CertificateDer<'static>
     if !files.is_key_file {
         return Ok(all);
     }
+    let fields = Fields::of_all(&all);
+    if fields.iter().any(|it| fields.iter().all(|issuer| issuer.subject != it.issuer)) {
+        let problem = "the file lacks the certificate of an authority; copy the whole key again, or give the folder of the certificate";
+        return Err(TlsError::at(path, problem));
+    }
     // Suppose that a client's key was appended to a node's file. If the node trusted the client's certificate as an
     // authority, the client could give itself any role.
     all.retain(certificate::is_of_cluster_key);

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::pem::PemObject;
 
 use super::errors::TlsError;
+use super::secret::{keep_private, may_be_secret};
 use super::x509::{SEQUENCE, values};
 
 pub(super) const CERTIFICATE: &str = "tls.crt";
@@ -35,11 +36,12 @@ impl Files {
     }
 
     fn of_key(path: &Path) -> Files {
-        let all = read_limited(path).map_err(|error| {
-            let problem = format!(
-                "{error}; TLS needs a cluster key from `raftctl key`, or a folder with {CERTIFICATE}, {KEY} and {AUTHORITIES}"
-            );
-            TlsError::at(path, problem)
+        let needs = format!(
+            "the path of a cluster key from `raftctl key`, or of a folder with {CERTIFICATE}, {KEY} and {AUTHORITIES}"
+        );
+        let all = read_limited(path, true, &needs).map_err(|problem| match may_be_secret(path) {
+            true => TlsError(format!("a value that may be a key, and so is not shown: {problem}")),
+            false => TlsError::at(path, problem),
         });
         Files {
             is_key_file: true,
@@ -50,13 +52,10 @@ impl Files {
     }
 
     fn of_folder(dir: &Path) -> Files {
+        let needs = format!("a folder with {CERTIFICATE}, {KEY} and {AUTHORITIES}");
         let read = |name| {
-            read_limited(&dir.join(name)).map_err(|error| {
-                let problem = format!(
-                    "{error}; TLS needs a folder with {CERTIFICATE}, {KEY} and {AUTHORITIES}"
-                );
-                TlsError::at(&dir.join(name), problem)
-            })
+            let path = dir.join(name);
+            read_limited(&path, name == KEY, &needs).map_err(|problem| TlsError::at(&path, problem))
         };
         let own = read(CERTIFICATE).and_then(|certificate| Ok((certificate, read(KEY)?)));
         // If `ca.crl` has no directory entry, no certificate is revoked. `symlink_metadata` also finds a
@@ -82,11 +81,18 @@ pub(super) fn file_of(path: &Path, name: &str) -> PathBuf {
     if path.is_dir() { path.join(name) } else { path.to_owned() }
 }
 
-fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+/// If the file cannot be read, the error says what TLS `needs`.
+fn read_limited(path: &Path, has_key: bool, needs: &str) -> Result<Vec<u8>, String> {
+    let unreadable = |error: io::Error| format!("{error}; TLS needs {needs}");
+    let file = File::open(path).map_err(unreadable)?;
     let mut bytes = Vec::new();
-    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    (&file).take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("the file has more than {FILE_BYTES_MAX} bytes")));
+        return Err(format!("the file has more than {FILE_BYTES_MAX} bytes; TLS needs {needs}"));
+    }
+    // A path that was given by mistake must keep its mode.
+    if has_key && String::from_utf8_lossy(&bytes).contains("PRIVATE KEY-----") {
+        keep_private(&file, path).map_err(|error| error.to_string())?;
     }
     Ok(bytes)
 }
@@ -134,7 +140,22 @@ fn no_items(name: &str, bytes: &[u8], text: &str, is_well_formed: bool) -> Strin
         format!("the file contains {label:?} in PEM form; replace it with {kind}")
     } else {
         format!(
-            "expected {kind} in PEM form: ASCII or UTF-8 text from a line -----BEGIN to a line -----END"
+            "{}expected {kind} in PEM form: ASCII or UTF-8 text from a line -----BEGIN to a line -----END",
+            damage(text).map_or_default(|it| format!("the file {it}; "))
         )
     }
+}
+
+/// Names what a secret store, a shell or a clipboard has done to `text`.
+fn damage(text: &str) -> Option<&'static str> {
+    const BEGIN_IN_BASE64: &str = "LS0tLS1CRUdJTi";
+    let is_joined = |line: &str| line.contains("-----BEGIN ") && line.contains("-----END ");
+    let is_cut = text.matches("-----BEGIN ").count() > text.matches("-----END ").count();
+    let causes = [
+        (text.trim().is_empty(), "is empty"),
+        (text.trim().starts_with(BEGIN_IN_BASE64), "is in Base64, so decode it"),
+        (text.lines().any(is_joined), "has lost its line ends, so copy it again"),
+        (is_cut, "is cut off, so copy it again"),
+    ];
+    causes.into_iter().find_map(|(applies, cause)| applies.then_some(cause))
 }

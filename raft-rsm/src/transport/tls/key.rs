@@ -145,9 +145,10 @@ fn signed_params(name: &str, hosts: Vec<String>) -> Result<CertificateParams, Er
     Ok(params)
 }
 
-/// The certificate keeps rcgen's validity from 1975 to 4096, so neither an expiry nor a wrong clock stops a cluster.
+/// The certificate is valid from 1970 to 4096, so neither an expiry nor a wrong clock stops a cluster.
 fn params(name: &str, hosts: Vec<String>) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(hosts)?;
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.distinguished_name.push(DnType::CommonName, name);
     // By default, the serial number follows from the key. But several certificates share one key here, and Firefox
     // refuses a repeated number.

@@ -1,6 +1,8 @@
 //! Cluster keys, and the keys that they sign.
 
 use std::fs;
+#[cfg(unix)]
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use raft_rsm::transport::Tls;
@@ -136,7 +138,7 @@ fn key_file_is_private_and_never_overwritten() {
     let path = dir.path().join("cluster.key");
     Tls::create_key(&path).unwrap();
     #[cfg(unix)]
-    assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o600);
+    assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
     let first = text(&path);
     assert_fails(Tls::create_key(&path), "keep this key");
     assert_eq!(text(&path), first);
@@ -151,8 +153,14 @@ fn edited_key_file_works_and_broken_one_is_refused() {
     site.tls("read");
     let of_folder = ["tls.key", "tls.crt", "ca.crt"].map(|it| text(site.folder("read").join(it)));
     let (private_key, certificates) = whole.split_at(whole.find("-----BEGIN CERT").unwrap());
+    let last_certificate = whole.rfind("-----BEGIN CERT").unwrap();
     for (broken, problem) in [
-        ("", "expected a certificate"),
+        ("", "is empty"),
+        ("LS0tLS1CRUdJTiBQUklWQVRFIEtFWS0tLS0t\n", "Base64"),
+        (&whole.replace('\n', " "), "line ends"),
+        (&whole.replace('\n', "\\n"), "line ends"),
+        (&whole[..last_certificate + 100], "cut off"),
+        (&whole[..last_certificate], "lacks the certificate of an authority"),
         (private_key, "replace it with a certificate"),
         (certificates, "replace it with a private key"),
         (&of_folder.concat(), "the file is no cluster key"),
@@ -163,4 +171,27 @@ fn edited_key_file_works_and_broken_one_is_refused() {
     }
     fs::write(&path, format!("\u{feff}# ours\n\n{whole}").replace('\n', "\r\n")).unwrap();
     key.reload().unwrap();
+}
+
+#[cfg(unix)]
+#[test]
+fn own_key_that_all_users_can_read_becomes_private() {
+    let dir = tempfile::tempdir().unwrap();
+    let [key, notes] = ["cluster.key", "notes"].map(|name| dir.path().join(name));
+    drop(Tls::create_key(&key).unwrap());
+    fs::write(&notes, "no key").unwrap();
+    test_support::open_to_all(dir.path());
+    if dir.path().ancestors().any(|it| it.metadata().unwrap().mode() & 0o001 == 0) {
+        return test_support::skip("other users cannot reach the folder of temporary files");
+    }
+    Tls::open(&key).unwrap();
+    assert_fails(Tls::open(&notes), "expected a certificate");
+    assert_eq!(test_support::readable_by_others(dir.path()), ["", "notes"]);
+}
+
+#[test]
+fn key_is_valid_from_1970_on() {
+    let (site, key) = with_key(Sockets::Std, 1);
+    let status = block_on(site.client(key).status(NodeId(1))).unwrap().tls.unwrap();
+    assert_eq!((status.valid_from_seconds, status.expires_at_seconds > 1 << 32), (0, true));
 }
