@@ -59,7 +59,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// - Only an entry of the log causes an item. An answer that changes only with the time
 ///   ([`StateMachine::query_with_time`](crate::StateMachine::query_with_time)) does not reach the subscriber
 ///   by itself. To deliver such a change, update the state in
-///   [`StateMachine::advance`](crate::StateMachine::advance).
+///   [`StateMachine::advance`](crate::StateMachine::advance), and announce its time in
+///   [`StateMachine::due`](crate::StateMachine::due).
 /// - The stream has no task and no queue. It asks for the newest answer when it is polled, so a slow
 ///   reader skips answers. If each change matters, use the recipe "Follow every change" in
 ///   `docs/recipes.md`.

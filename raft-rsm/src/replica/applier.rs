@@ -102,7 +102,7 @@ pub(crate) struct Applier {
     waiting: Vec<Query>,
     /// The value of `applied` at the latest check whether the queries in `waiting` can be answered.
     waited_for: LogIndex,
-    /// The last entry that may have changed the machine. A check does so only if a deadline has passed.
+    /// The last entry that may have changed the machine. A check changes it only if a deadline has passed.
     changed_at: LogIndex,
     /// The last entry that the core has handed out to be applied or restored. The state may be ahead of this
     /// entry for a while, because the applier always restores the newest stored snapshot, which may be newer

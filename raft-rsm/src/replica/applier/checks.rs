@@ -4,7 +4,7 @@
 //! 2. The leader records the checksums of the majority in its next check: see `driver/duties/checks.rs`.
 //! 3. A replica that differs from the latest record is *outvoted*. It answers nothing, but it keeps replicating and
 //!    voting, so no verdict costs a quorum.
-//! 4. A replay that differs from the last undisputed record is refused.
+//! 4. A replay that differs from the last undisputed record is refused, unless the replica is listed as outvoted.
 //!
 //! Invariant: the applier reaches each verdict itself, and does not wait for the driver. Otherwise it would answer the
 //! queries that are queued behind the record.
@@ -104,11 +104,10 @@ pub(crate) struct Checked {
 }
 
 impl Applier {
-    /// Must precede the first entry, and [`Applier::continue_from`].
-    pub(crate) fn expect(&mut self, id: NodeId, expected: Expected) {
+    /// Must precede the first entry, and [`Applier::continue_from`]. A trial has no `id`, so it is never listed.
+    pub(crate) fn expect(&mut self, id: Option<NodeId>, expected: Expected) {
         let Expected { last_check, accepts, accepted } = expected;
-        self.checks =
-            Checks { id: Some(id), accepts, accepted, at_start: last_check, ..Checks::default() };
+        self.checks = Checks { id, accepts, accepted, at_start: last_check, ..Checks::default() };
         self.judge();
     }
 
@@ -149,9 +148,9 @@ impl Applier {
             let is_kept =
                 |at| at_start.into_iter().chain([&check]).any(|it| it.refers_to(aspect, at));
             comparison.own[aspect].retain(|(at, _)| is_kept(*at));
-            // A replica that was outvoted before may have stored its wrong state, so its program is not to blame.
-            let is_suspect = !self.checks.is_outvoted;
-            let expected = at_start.filter(|it| is_suspect && it.accepted >= self.checks.accepts);
+            // A listed replica may have stored its wrong state, so a difference proves nothing about its program.
+            let is_unlisted = |it: &Check| it.outvoted().all(|id| Some(id) != self.checks.id);
+            let expected = at_start.filter(|c| is_unlisted(c) && c.accepted >= self.checks.accepts);
             let expected = expected.and_then(|it| it.records[aspect].undisputed);
             if comparison.differs(aspect, expected.filter(|it| it.index == index)) == Some(true) {
                 return Err(self.refuse_replay(aspect, index));

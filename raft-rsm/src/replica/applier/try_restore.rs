@@ -206,7 +206,7 @@ impl Applier {
         if expected.last_check.is_none() && check.confirmed.is_none() {
             tracing::warn!("{NO_RECORD}");
         }
-        self.expect(owner.identity.node, expected);
+        self.expect(None, expected);
         if let Some(image) = image {
             let last = image.meta().last;
             try_reading(|| self.read_image(image))

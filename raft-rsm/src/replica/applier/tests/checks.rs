@@ -47,7 +47,7 @@ fn replay_of_a_listed_replica_stays_outvoted_and_is_not_refused() {
         record.outvoted = outvoted.to_vec();
         let mut applier = applier();
         let last_check = Some(Box::new((id(3), last)));
-        applier.expect(NodeId(1), Expected { last_check, accepts: 0, accepted: 0 });
+        applier.expect(Some(NodeId(1)), Expected { last_check, accepts: 0, accepted: 0 });
         let result = applier.carry_out([apply(1, &[(7, 1)]), apply_check(2, 2)]);
         result.map(|()| applier.checks.is_outvoted)
     };
