@@ -167,7 +167,7 @@ pub fn usage(error: &clap::Error) -> ExitCode {
     let text = error.to_string();
     if error.use_stderr() && text.contains("PRIVATE KEY-----") {
         tell(
-            "error: an argument is the text of a key, which is not shown here; give the path of its file",
+            "error: an option or a line of --config is the text of a key, and so is not shown; give the path of the key to --tls",
         );
     } else if error.kind() == ErrorKind::ValueValidation {
         // The first paragraph of clap's message says what is wrong and what is expected. The other

@@ -75,16 +75,32 @@ fn text_of_a_key_in_the_place_of_its_path_is_not_shown() {
 }
 
 #[test]
+#[cfg(unix)]
+fn command_warns_once_of_a_key_that_all_could_read() {
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let key = dir.path().join("cluster.key").display().to_string();
+    run(&["key", &key]).ok();
+    test_support::open_to_all(dir.path());
+    let cluster = Cluster::new(PROGRAM, 1, &[]);
+    let warns = |()| {
+        let ran = cluster.run(&["get", "k", "--timeout", "100ms", "--tls", &key]);
+        ran.stderr.contains("warning: all users could read the key")
+    };
+    assert_eq!([(); 2].map(warns), [true, false]);
+}
+
+#[test]
 #[cfg(target_os = "linux")]
 fn key_can_come_from_a_pipe() {
     let mut cluster = Cluster::new(PROGRAM, 2, &[]);
     let key = cluster.path("cluster.key");
     run(&["key", &key]).ok();
-    let piped = |mut command: Command| {
-        let (reader, mut writer) = std::io::pipe().unwrap();
-        std::io::copy(&mut std::fs::File::open(&key).unwrap(), &mut writer).unwrap();
-        command.env("RAFT_TLS", "/dev/stdin").stdin(reader);
-        command
+    let piped = |command: Command| {
+        let mut bash = Command::new("bash");
+        bash.args(["-c", r#"RAFT_TLS=/dev/fd/3 exec "$@" 3< <(cat "$0")"#, &key, PROGRAM]);
+        bash.args(command.get_args());
+        bash.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        bash
     };
     for id in [1, 2] {
         let mut node = piped(cluster.node_command(id, &["--init"]));

@@ -104,11 +104,11 @@ fn node_that_cannot_name_its_own_user_does_not_start() {
     let cluster = Cluster::new(PROGRAM, 1, &[]);
     unshare.current_dir(&shared.0).arg(shared.program());
     unshare.args(["node", "--init", "--id", "1", "--data", "data", "--cluster", &cluster.members]);
-    Ran::of(&mut unshare).fails_last(2, &["even the own user", "raftctl key"]);
+    Ran::of(&mut unshare).fails_last(2, &["would refuse every caller", "raftctl key"]);
 }
 
 #[test]
-fn key_of_another_owner_is_refused_only_if_all_users_can_read_it() {
+fn key_of_another_owner_is_refused_only_if_all_can_read_it() {
     let Some(shared) = Shared::new() else { return };
     let mut cluster = Cluster::new(PROGRAM, 1, &[]);
     let folder = shared.0.path().join("secrets");

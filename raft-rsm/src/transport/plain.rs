@@ -41,7 +41,7 @@ impl PortAccess {
             }
             PortAccess::OwnUser => match own_call(address) {
                 Ok(Some(stranger)) => format!(
-                    "nobody could call, because on this system even the own user is {stranger}"
+                    "the port would refuse every caller, because even its own user is {stranger}"
                 ),
                 // Opening the port reports an address that this machine lacks.
                 Ok(None) | Err(_) => return Ok(()),

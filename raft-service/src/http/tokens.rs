@@ -17,6 +17,8 @@ use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 
+#[cfg(unix)]
+use crate::stdio::{one_line, tell};
 use crate::text;
 
 /// The maximum size of the file. It suffices for about 10,000 tokens.
@@ -36,6 +38,10 @@ impl Tokens {
     /// this value is dropped.
     pub(super) fn open(path: PathBuf) -> Result<Tokens, String> {
         let owners = Arc::new(RwLock::new(read_valid(&path)?));
+        // A pipe can be read only once.
+        if !path.is_file() {
+            return Ok(Tokens(owners));
+        }
         let followed = Arc::downgrade(&owners);
         let started = thread::Builder::new()
             .name("tokens".to_owned())
@@ -52,7 +58,7 @@ impl Tokens {
 /// `prefix` and an underscore.
 pub(crate) fn add(path: &Path, owner: &Principal, prefix: &str) -> Result<String, String> {
     let failed = |error: io::Error| format!("cannot write {}: {error}", path.display());
-    // A new file is private. An existing one keeps its mode, through which a node of another user may read it.
+    // A new file is private. An existing one stays readable, because a node of another user may need it.
     match StdFileSystem.create(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => drop(created.map_err(failed)?),
@@ -121,10 +127,10 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
         let is_missing = error.kind() == io::ErrorKind::NotFound;
         let advice = if is_missing { "; the command `token` creates this file" } else { "" };
         let name = path.display().to_string();
-        let has_token = name.split(|it: char| !it.is_ascii_hexdigit()).any(|it| it.len() == 64);
-        let is_secret = has_token && !path.parent().is_some_and(Path::is_dir);
+        let is_folder = |it: &Path| it.parent().is_some() && it.is_dir();
+        let is_secret = name.len() >= 64 && !path.ancestors().any(is_folder);
         let name =
-            if is_secret { "a value that may be a token, and so is not shown" } else { &name };
+            if is_secret { "a value that may be a secret, and so is not shown" } else { &name };
         format!("{name}: {error}{advice}")
     })
 }
@@ -144,7 +150,8 @@ fn protect(file: &File, path: &Path) -> io::Result<()> {
             "all users of this machine can add tokens to it; let its owner run `chmod o-w`";
         return Err(io::Error::other(problem));
     }
-    tracing::warn!(path = %path.display(), "all users could add tokens until now; check the lines of this file");
+    let path = one_line(&path.to_string_lossy());
+    tell(&format!("warning: all users could add tokens to {path} until now; check its lines"));
     Ok(())
 }
 
@@ -217,5 +224,5 @@ fn new_file_is_private_and_only_the_owner_can_change_an_old_one() {
 fn token_in_the_place_of_the_path_is_not_shown() {
     let secret = hash("any");
     let error = Tokens::open(format!("t_{secret}").into()).unwrap_err();
-    assert!(error.contains("may be a token") && !error.contains(&secret), "{error}");
+    assert!(error.contains("may be a secret") && !error.contains(&secret), "{error}");
 }

@@ -10,11 +10,12 @@ const SECRET_BYTES_MIN: usize = 64;
 /// Returns whether `path`, which cannot be read, may be the text of a key. Many platforms hand out a secret as the
 /// value of a variable.
 pub(super) fn may_be_secret(path: &Path) -> bool {
-    path.as_os_str().len() >= SECRET_BYTES_MIN && !path.parent().is_some_and(Path::is_dir)
+    let is_folder = |it: &Path| it.parent().is_some() && it.is_dir();
+    path.as_os_str().len() >= SECRET_BYTES_MIN && !path.ancestors().any(is_folder)
 }
 
-/// Takes the rights of other users from `file`, which is open at `path`, and fails if they remain. A group keeps its
-/// rights if somebody has chosen it, because a node of another user may read the key through it.
+/// Removes other users' permissions from `file`, which is open at `path`, and fails if they remain. A group other
+/// than that of this process may still read, because a node of another user may read the key through it.
 #[cfg(unix)]
 pub(super) fn keep_private(file: &File, path: &Path) -> io::Result<()> {
     use std::fs::{Metadata, Permissions};
@@ -36,7 +37,7 @@ pub(super) fn keep_private(file: &File, path: &Path) -> io::Result<()> {
             io::ErrorKind::PermissionDenied,
             format!(
                 "the key has the mode {mode:o}, so all users of this machine can use it; let its owner run \
-                 `chmod o-rw`, and give this program's user or group the right to read it"
+                 `chmod o-rw` and allow this program's group to read it, or move it into a private folder"
             ),
         ));
     }
