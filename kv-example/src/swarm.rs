@@ -208,8 +208,8 @@ impl<M: StoreMachine> Workload for Clients<M> {
         Some(Query::Get { key: format!("{kind}{}", random.index(self.keys)) })
     }
 
-    fn judge_with_versions(&self, told: Vec<(u32, ToldTo<M>)>) -> Result<(), String> {
-        self.kept().judge(&told)
+    fn judge(&self, told: &[ToldTo<M>]) -> Result<(), String> {
+        self.kept().judge(told)
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {

@@ -81,15 +81,6 @@ pub trait Workload: Sized + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Like [`Workload::judge`], but each entry comes with the version of the state machine that was in force. By
-    /// default, it calls `judge`.
-    ///
-    /// # Errors
-    /// A sentence that says what is wrong.
-    fn judge_with_versions(&self, told: Vec<(u32, ToldTo<Self::Machine>)>) -> Result<(), String> {
-        self.judge(&Vec::from_iter(told.into_iter().map(|(_, entry)| entry)))
-    }
-
     /// Returns counts of what the clients did, by name, for the summary.
     fn counts(&self) -> BTreeMap<String, u64> {
         BTreeMap::new()

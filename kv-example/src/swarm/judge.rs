@@ -50,7 +50,7 @@ impl Observations {
 
     /// Replays the log, and compares it with all observations. Returns the first difference as an
     /// error.
-    pub(super) fn judge(&mut self, told: &[(u32, Told)]) -> Result<(), String> {
+    pub(super) fn judge(&mut self, told: &[Told]) -> Result<(), String> {
         if let Some(problem) = &self.problem {
             return Err(problem.clone());
         }
@@ -58,12 +58,12 @@ impl Observations {
         let mut ended = 0;
         self.pages.sort_by_key(|(_, page)| page.revision);
         let mut pages = self.pages.iter().peekable();
-        for (version, Told { context, at, command }) in told {
+        for Told { context, at, command } in told {
             let now = Revision(context.index.0);
             while let Some((prefix, page)) = pages.next_if(|(_, page)| page.revision < now) {
                 check_page(&oracle, prefix, page)?;
             }
-            for lease in oracle.advance(*version, context) {
+            for lease in oracle.advance(context.version(), context) {
                 ended += 1;
                 check_promises(&self.promises, lease, *at)?;
             }
@@ -83,7 +83,7 @@ impl Observations {
         let events: usize = self.watches.iter().map(|watched| watched.events.len()).sum();
         self.counts.insert("events watched", events as u64);
         self.counts.insert("leases ended by time", ended);
-        let silent = told.iter().filter(|(_, told)| told.command.is_none()).count();
+        let silent = told.iter().filter(|told| told.command.is_none()).count();
         self.counts.insert("entries without a new command", silent as u64);
         Ok(())
     }

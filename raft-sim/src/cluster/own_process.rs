@@ -124,7 +124,14 @@ impl<M: StateMachine> Cluster<M> {
         let kind = RequestKind::Propose(Digest::of_value(command));
         let proposal = ReportedProposal::new(self.any.clone(), id, kind, encoded.len());
         let response = session.propose(command);
-        async move { proposal.end_with(response.await, ClientError::may_take_effect) }
+        async move {
+            let (result, cluster) = (response.await, &proposal.cluster);
+            // Before the leader refuses a command of a session, it looks for an earlier copy, with a read.
+            if let (Err(ClientError::NotAdmitted { .. }), Some(at)) = (&result, cluster.leader()) {
+                cluster.report_own_read(at);
+            }
+            proposal.end_with(result, ClientError::may_take_effect)
+        }
     }
 }
 

@@ -107,9 +107,7 @@ impl<W: Workload> AnyWorkload for Modelled<W> {
     }
 
     fn judge(&self, cluster: &AnyCluster) -> Result<(), String> {
-        let versions = cluster.log().into_iter().map(|(version, _)| version);
-        let told = Cluster::<W::Machine>::of(cluster.clone()).told();
-        self.workload.judge_with_versions(versions.zip(told).collect())
+        self.workload.judge(&Cluster::<W::Machine>::of(cluster.clone()).told())
     }
 
     fn counts(&self) -> BTreeMap<String, u64> {
