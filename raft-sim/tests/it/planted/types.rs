@@ -54,7 +54,8 @@ fn refused_snapshot_fails_the_run_and_names_the_remedy() {
     }
 }
 
-/// Collects the pairs of all commands. If it `is_careless`, it also keeps the first key of each command.
+/// Collects the pairs of all commands. If it `is_careless`, it also lists the keys of each command, in
+/// the order of their table. Each command has 720 orders, so that nodes do not agree by chance.
 #[derive(Default)]
 struct Pairs {
     is_careless: bool,
@@ -68,7 +69,7 @@ impl StateMachine for Pairs {
     type Answer = HashMap<u8, u8>;
 
     fn apply(&mut self, _: &Context, pairs: Self::Command) -> Self::Response {
-        self.state.1.extend(pairs.keys().take(self.is_careless.into()));
+        self.state.1.extend(pairs.keys().filter(|_| self.is_careless));
         self.state.0.extend(pairs);
         self.state.0.clone()
     }
