@@ -125,10 +125,10 @@ impl<M: StateMachine> Cluster<M> {
         let proposal = ReportedProposal::new(self.any.clone(), id, kind, encoded.len());
         let response = session.propose(command);
         async move {
-            let (result, cluster) = (response.await, &proposal.cluster);
+            let result = response.await;
             // Before the leader refuses a command of a session, it looks for an earlier copy, with a read.
-            if let (Err(ClientError::NotAdmitted { .. }), Some(at)) = (&result, cluster.leader()) {
-                cluster.report_own_read(at);
+            if let Err(ClientError::NotAdmitted { .. }) = result {
+                proposal.cluster.leader().inspect(|id| proposal.cluster.report_own_read(*id));
             }
             proposal.end_with(result, ClientError::may_take_effect)
         }

@@ -1,4 +1,4 @@
-//! What a check does to the applier. The system tests `changed_programs` have the rules for whole clusters.
+//! Tests how the applier handles checks. The system tests `changed_programs` cover whole clusters.
 
 use super::*;
 use crate::codec::check::{Aspect, Check, Point};
