@@ -39,12 +39,8 @@ impl Seen {
     /// Emits an event for each way in which `status` differs from the earlier status in `self`.
     pub(crate) fn changes(self, status: &Status, mut emit: impl FnMut(Event)) {
         let node = status.id;
-        let before = self;
         let now = Seen::of(status);
-        if before == now {
-            return;
-        }
-        if now.suspects_change && !before.suspects_change {
+        if now.suspects_change && !self.suspects_change {
             let Status { outvoted, diverged, .. } = status;
             let what = format!(
                 "node {node} reports the outvoted nodes {outvoted:?}, and the difference {diverged:?}"
@@ -52,11 +48,10 @@ impl Seen {
             emit(Event::Fault { kind: SUSPECTED_CHANGE, what });
             emit(Event::FaultEnded { kind: SUSPECTED_CHANGE });
         }
-        if before.role != now.role {
-            let old = before.role.map(|(role, term, _)| (role, term));
+        if self.role != now.role {
+            let old = self.role.map(|(role, term, _)| (role, term));
             let changed = match status.role {
-                Role::Leader => old != Some((Role::Leader, status.term)),
-                Role::Candidate => old != Some((Role::Candidate, status.term)),
+                Role::Leader | Role::Candidate => old != Some((status.role, status.term)),
                 Role::Follower | Role::PreCandidate => {
                     old.map(|(role, _)| role) != Some(status.role)
                 }
@@ -72,8 +67,8 @@ impl Seen {
         }
         // If the node compacts its log while no new entries arrive, only `log_bytes` changes. That change
         // must be reported too, or the checkers would keep the old size of the log.
-        if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last)
-            || now.log_bytes < before.log_bytes
+        if (self.commit, self.applied, self.last) != (now.commit, now.applied, now.last)
+            || now.log_bytes < self.log_bytes
         {
             emit(Event::Progress {
                 node,
@@ -100,9 +95,13 @@ impl AnyCluster {
         if status.outvoted.contains(&id) && has_lost_row(&id) {
             self.count("looks at nodes that the sum of rows has outvoted");
         }
-        let may_differ = |id: &NodeId| self.founded_again().contains(id) || has_lost_row(id);
-        status.outvoted.retain(|id| !may_differ(id));
-        status.diverged.take_if(|it| may_differ(&id) || may_differ(&it.peer));
+        // Of two full voters, the leader wins, even if it has lost a row.
+        let voters = status.configuration.voters().iter().map(|it| &it.id);
+        let mut full = voters.filter(|id| !status.witnesses().contains(id));
+        let is_tie = full.clone().count() == 2 && full.any(has_lost_row);
+        let may_differ = |id| is_tie || self.founded_again().contains(&id) || has_lost_row(&id);
+        status.outvoted.retain(|id| !may_differ(*id));
+        status.diverged.take_if(|it| may_differ(id) || may_differ(it.peer));
         let life = nodes.get_mut(&id)?.life.as_mut()?;
         let now = Seen::of(&status);
         let before = std::mem::replace(&mut life.seen, now);

@@ -121,7 +121,10 @@ impl Nemesis {
             if work == Work::Crash || lacks_room {
                 // A write may be in doubt while the leader is away, so writes need to go on only afterwards.
                 working.await;
-                self.when(cluster.now() + GAP_MAX, || self.committed()).await;
+                // A restarted leader replays its log first, and a slow machine needs seconds for that.
+                let status = || self.committed().and_then(|_| cluster.status(cluster.leader()?));
+                let replayed = || status().filter(|it| it.applied >= it.commit);
+                self.when(cluster.now() + GAP_MAX, replayed).await;
                 written = self.write_until(cluster.now() + WRITES_FOR).await;
             } else {
                 (written, ()) = join(self.write_until(cluster.now() + WRITES_FOR), working).await;

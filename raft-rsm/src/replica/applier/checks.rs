@@ -24,9 +24,9 @@ use crate::storage::Evidence;
 use crate::user_types::state::CheckedParts;
 use crate::{Context, versions};
 
-/// After a hash of the state, the next one waits for this many times its duration. So it takes 1 % of a core, which
+/// After a hash of the state, the next one waits for this many times its duration. So it takes 0.5 % of a core, which
 /// leaves room for the copies that a persistent collection makes meanwhile.
-const PAUSE_PER_HASH: u32 = 100;
+const PAUSE_PER_HASH: u32 = 200;
 
 /// The hash of a small state is slow only if its thread was interrupted.
 const SMALL_PAUSE_MAX: Duration = Duration::from_millis(500);

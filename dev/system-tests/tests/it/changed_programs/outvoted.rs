@@ -271,10 +271,18 @@ fn outvoted_node_still_counts_for_the_quorum() {
 }
 
 /// Returns the site and its outvoted node, after the other full node has stopped.
-fn outvoted_beside_a_witness() -> (Site, u64) {
-    let mut site = Site::stopped(Kind::Files, ALL.len(), machines(First, false));
-    site.set_options(|options| options.witness = options.core.id == NodeId(3)).found(&ALL);
+fn outvoted_beside_a_witness(has_database: bool) -> (Site, u64) {
+    let mut site = Site::stopped(Kind::Files, ALL.len(), machines(First, has_database));
+    site.set_options(|it| {
+        it.witness = it.core.id == NodeId(3);
+        it.core.limits.kept_entries_max = 0;
+    });
+    site.found(&ALL);
     site.add(1);
+    for id in [1, 2] {
+        eventually("the sum", || site.stale_sum(id).filter(|sum| *sum == 1));
+        block_on(site.nodes[&id].snapshot()).unwrap();
+    }
     site.run(&[2], Stricter);
     site.add(LARGE);
     let loser = eventually("a verdict", || site.nodes[&1].status().outvoted.first().copied()).0;
@@ -285,7 +293,7 @@ fn outvoted_beside_a_witness() -> (Site, u64) {
 
 #[test]
 fn outvoted_node_beside_a_witness_takes_over_after_the_removal_of_the_other() {
-    let (site, loser) = outvoted_beside_a_witness();
+    let (site, loser) = outvoted_beside_a_witness(false);
     let removal = MembershipChange::Remove(NodeId(3 - loser));
     eventually("the removal", || {
         block_on(site.client.change_membership(&removal, TIME_LIMIT)).ok()
@@ -294,8 +302,18 @@ fn outvoted_node_beside_a_witness_takes_over_after_the_removal_of_the_other() {
 }
 
 #[test]
+fn outvoted_node_beside_a_witness_takes_over_after_the_other_has_lost_its_database() {
+    let (mut site, loser) = outvoted_beside_a_witness(true);
+    let winner = 3 - loser;
+    std::fs::remove_dir_all(site.path(winner).join("state")).unwrap();
+    site.set_machine(machines(if loser == 1 { First } else { Stricter }, true)).start(winner);
+    let sum = eventually("an answer", || site.stale_sum(loser));
+    assert_eq!(eventually("the rebuilt state", || site.stale_sum(winner)), sum);
+}
+
+#[test]
 fn outvoted_node_beside_a_witness_does_not_take_over() {
-    let (mut site, loser) = outvoted_beside_a_witness();
+    let (mut site, loser) = outvoted_beside_a_witness(false);
     site.run(&[loser], if loser == 1 { First } else { Stricter });
     site.is_outvoted(loser);
     site.run(&[1, 2], First);

@@ -228,10 +228,8 @@ impl Checks {
             return NEVER;
         }
         let tally = Tally::new(&self.checked, &self.answers, silent, state);
-        let (mut next, due_at) = match self.plan_acceptance(&tally, state) {
-            Some(plan) => plan,
-            None => self.plan(&tally, hurries, state),
-        };
+        let acceptance = self.plan_acceptance(&tally, state);
+        let (mut next, due_at) = acceptance.unwrap_or_else(|| self.plan(&tally, hurries, state));
         let due_at = due_at.max(self.retry_at);
         let unanswered = tally.unanswered();
         if due_at > state.now {

@@ -6,7 +6,7 @@
 //! - A record is undisputed only if all running voters have answered, and no voter is listed. Suppose that a rollout
 //!   has given a wrong program to a majority. The last voter with the previous program then keeps the way back open.
 
-use raft_core::{LogIndex, NodeId};
+use raft_core::{LogIndex, NodeId, Replication};
 
 use crate::codec::check::{ASPECTS, Aspect, Check, Measured, Point, Record, Standing};
 use crate::maps::SmallMap;
@@ -125,7 +125,7 @@ impl<'a> Tally<'a> {
                 }
                 Aspect::State => majority.or_else(|| split.and(self.first_unlisted(aspect))),
             };
-            if let Some(checksum) = chosen {
+            if let Some(checksum) = chosen.or_else(|| self.last_copy(aspect)) {
                 self.enter(record, aspect, checksum);
                 undisputed[aspect] =
                     record.latest.filter(|_| majority.is_some() && self.is_complete(aspect));
@@ -162,6 +162,15 @@ impl<'a> Tally<'a> {
 
     fn first_unlisted(&self, aspect: Aspect) -> Option<u32> {
         self.checksums(aspect).find(|(id, _)| !self.is_listed(*id)).map(|(_, checksum)| checksum)
+    }
+
+    /// Returns the checksum of an outvoted leader, if the only other full voter has dropped its state, and waits for a
+    /// snapshot. That voter has won as the leader, perhaps with damaged data. A voter that merely lags keeps its verdict.
+    fn last_copy(&self, aspect: Aspect) -> Option<u32> {
+        let (leader, checksum) = self.checksums(aspect).next().filter(|_| self.own.is_outvoted)?;
+        let other = self.voters().find(|it| it.id != leader && self.voters().count() == 2)?;
+        let peer = self.state.node.status().peers.into_iter().find(|it| it.id == other.id)?;
+        (peer.replication == Replication::Snapshot && peer.next == LogIndex(1)).then_some(checksum)
     }
 
     /// A witness has no results. It stands in for a full voter that is down, but it decides no dispute.
