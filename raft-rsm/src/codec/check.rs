@@ -45,6 +45,8 @@ pub(crate) enum Measured {
     Withheld,
     /// The same, because the operator has switched off the replica's checks. So it serves, and is not listed.
     Off,
+    /// The replica differs from an undisputed record. Such replicas must not form a majority, so it sends no checksum.
+    Refuted,
 }
 
 impl Measured {

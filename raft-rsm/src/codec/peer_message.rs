@@ -171,7 +171,8 @@ impl PeerMessage {
                     CHECKSUM => Measured::Checksum(checksum),
                     MISSED => Measured::Missed,
                     WITHHELD if checksum == 0 => Measured::Withheld,
-                    WITHHELD => Measured::Off,
+                    WITHHELD if checksum == 1 => Measured::Off,
+                    WITHHELD => Measured::Refuted,
                     _ => return PeerMessage::Unknown(index, checksum),
                 };
                 let aspect = if tag & 1 == 0 { Aspect::Responses } else { Aspect::State };
@@ -189,6 +190,7 @@ impl PeerMessage {
                     Measured::Missed => (MISSED, 0),
                     Measured::Withheld => (WITHHELD, 0),
                     Measured::Off => (WITHHELD, 1),
+                    Measured::Refuted => (WITHHELD, 2),
                 };
                 let tag = u64::from(tag + aspect as u8) << INDEX_BITS;
                 (LogIndex(tag + index.0 % (1 << INDEX_BITS)), checksum)

@@ -266,8 +266,8 @@ impl Applier {
         let is_reached = check.index() <= comparison.check.index();
         let own = ASPECTS.map(|aspect| match comparison.own_at(aspect, check.asked[aspect]) {
             _ if !self.checksum.is_on => Some(Measured::Off),
-            // Replicas that differ from an undisputed record must not form a majority.
-            _ if is_exempt || standing.contains(&Standing::Refuted) => Some(Measured::Withheld),
+            _ if is_exempt => Some(Measured::Withheld),
+            _ if standing.contains(&Standing::Refuted) => Some(Measured::Refuted),
             None if is_reached && checks.hashing.is_none() => Some(Measured::Missed),
             measured => measured,
         });

@@ -270,9 +270,23 @@ fn outvoted_node_still_counts_for_the_quorum() {
     site.is_outvoted(3);
 }
 
+#[test]
+fn leader_lists_a_learner_that_answers_after_the_record() {
+    let mut site = ledgers(Kind::Files, &ALL, First, OFTEN);
+    let member = site.leader().status().configuration.member(NodeId(3)).cloned().unwrap();
+    let demotion = MembershipChange::AddLearner(member);
+    eventually("a learner", || block_on(site.client.change_membership(&demotion, TIME_LIMIT)).ok());
+    site.stop(3);
+    site.add(LARGE);
+    site.wait_for_protection(&[1, 2], Stricter);
+    site.run(&[3], Stricter);
+    site.is_outvoted(3);
+    site.wait_for(&[1, 2], |status| status.outvoted == [NodeId(3)]);
+}
+
 /// Returns the site and its outvoted node, after the other full node has stopped.
-fn outvoted_beside_a_witness(has_database: bool) -> (Site, u64) {
-    let mut site = Site::stopped(Kind::Files, ALL.len(), machines(First, has_database));
+fn outvoted_beside_a_witness() -> (Site, u64) {
+    let mut site = Site::stopped(Kind::Files, ALL.len(), machines(First, false));
     site.set_options(|it| {
         it.witness = it.core.id == NodeId(3);
         it.core.limits.kept_entries_max = 0;
@@ -293,7 +307,7 @@ fn outvoted_beside_a_witness(has_database: bool) -> (Site, u64) {
 
 #[test]
 fn outvoted_node_beside_a_witness_takes_over_after_the_removal_of_the_other() {
-    let (site, loser) = outvoted_beside_a_witness(false);
+    let (site, loser) = outvoted_beside_a_witness();
     let removal = MembershipChange::Remove(NodeId(3 - loser));
     eventually("the removal", || {
         block_on(site.client.change_membership(&removal, TIME_LIMIT)).ok()
@@ -302,18 +316,20 @@ fn outvoted_node_beside_a_witness_takes_over_after_the_removal_of_the_other() {
 }
 
 #[test]
-fn outvoted_node_beside_a_witness_takes_over_after_the_other_has_lost_its_database() {
-    let (mut site, loser) = outvoted_beside_a_witness(true);
+fn outvoted_node_beside_a_witness_takes_over_after_the_other_has_lost_its_state() {
+    let (mut site, loser) = outvoted_beside_a_witness();
     let winner = 3 - loser;
-    std::fs::remove_dir_all(site.path(winner).join("state")).unwrap();
-    site.set_machine(machines(if loser == 1 { First } else { Stricter }, true)).start(winner);
+    for snapshot in std::fs::read_dir(site.path(winner).join("snapshots")).unwrap() {
+        std::fs::write(snapshot.unwrap().path(), "damaged").unwrap();
+    }
+    site.run(&[winner], if loser == 1 { First } else { Stricter });
     let sum = eventually("an answer", || site.stale_sum(loser));
-    assert_eq!(eventually("the rebuilt state", || site.stale_sum(winner)), sum);
+    eventually("the rebuilt state", || site.stale_sum(winner).filter(|it| *it == sum));
 }
 
 #[test]
 fn outvoted_node_beside_a_witness_does_not_take_over() {
-    let (mut site, loser) = outvoted_beside_a_witness(false);
+    let (mut site, loser) = outvoted_beside_a_witness();
     site.run(&[loser], if loser == 1 { First } else { Stricter });
     site.is_outvoted(loser);
     site.run(&[1, 2], First);

@@ -192,6 +192,8 @@ impl<'a> Tally<'a> {
         record.latest = Some(Point { index: self.last.asked[aspect], checksum });
         let differs = |it: &&Participant| match it.measured[aspect].and_then(Measured::checksum) {
             Some(own) => own != checksum,
+            // A record does not wait for learners, so one may learn of its difference before the leader does.
+            None if !it.is_voter && it.measured[aspect] == Some(Measured::Refuted) => true,
             None => record.outvoted.contains(&it.id),
         };
         record.outvoted = self.members.iter().filter(differs).map(|it| it.id).collect();
