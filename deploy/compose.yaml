@@ -34,12 +34,12 @@ x-node: &node
   tmpfs: [/tmp]
 
 services:
-  # Runs at each `up`, and creates the key unless the volume already has one.
+  # Runs at each `up`, and creates the key unless the volume already has one. Only then may the nodes found a cluster.
   key:
     <<: *container
-    entrypoint: [sh, -c, 'test -s "$$RAFT_TLS" || raftctl key "$$RAFT_TLS"']
+    entrypoint: [sh, -c, 'test -s "$$RAFT_TLS" || { raftctl init; raftctl key "$$RAFT_TLS"; }']
     network_mode: none
-    volumes: ["key:/etc/raft"]
+    volumes: ["raft-0:/var/lib/raft", "key:/etc/raft"]
   raft-0:
     <<: *node
     hostname: raft-0

@@ -109,9 +109,6 @@ spec:
               value: raft-nodes.$(NAMESPACE).svc.cluster.local
             - name: RAFT_CLUSTER
               value: 1=raft-0.$(DOMAIN):7101,2=raft-1.$(DOMAIN):7101,3=raft-2.$(DOMAIN):7101
-            # Set the id from `status` once the cluster exists. Then the nodes never found an empty cluster.
-            - name: RAFT_CLUSTER_ID
-              value: ""
             # The key of the node, and of the commands in `kubectl exec`.
             - name: RAFT_TLS
               value: /etc/raft/cluster.key

@@ -197,15 +197,16 @@ def check_kubernetes(network):
     assert not pods[0].passes("readiness"), "the first pod is ready alone"
 
     step("Kubernetes: three pods found the cluster")
+    pods[0].exec(*from_readme("kubectl exec raft-0 -- raftctl init")[0][4:6])
     raft.apply(spec)
     raft.roll(client.write)
     client.write()
     founders = voters(pods[0])
     assert list(founders) == [1, 2, 3], founders
 
-    step("Kubernetes: a rolling update pins the cluster id")
-    cluster_id = json.loads(pods[0].exec("raftctl", "status", "--json", f"--timeout={WAIT_MAX}"))[0]["cluster"]
-    spec = changed(spec, 3, RAFT_CLUSTER_ID=cluster_id)
+    step("Kubernetes: a rolling update keeps the members")
+    spec = copy.deepcopy(spec)
+    spec["template"]["spec"]["containers"][0]["env"].append({"name": "RUST_LOG", "value": "info"})
     raft.apply(spec)
     raft.roll(client.write)
     assert voters(pods[0]) == founders
@@ -344,6 +345,7 @@ def check_systemd(network):
         node.environment = {"NOTIFY_SOCKET": f"/run/{name}"}
         node.start(shlex.split(unit["ExecStart"]))
         nodes.append((node, manager))
+    node.exec(*from_readme("raftctl init --config")[0], user=0)
     for node, manager in nodes:
         assert manager.recv(100) == b"READY=1"
 

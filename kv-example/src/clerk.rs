@@ -25,6 +25,7 @@ use bytes::Bytes;
 use raft_rsm::{Answered, Client, ClientError, Consistency, Session};
 
 pub use self::error::{DeleteError, LeaseError, PutError, TransactError};
+pub(crate) use self::error::{granted, kept_alive};
 pub use self::watch::{Watch, WatchError};
 use crate::store::{
     Answer, Command, Cursor, LeaseId, LeaseInfo, Page, Query, Response, Revision, Store,
@@ -96,12 +97,10 @@ impl Clerk {
         key: &str,
         consistency: Consistency,
     ) -> Result<Option<Versioned>, ClientError> {
-        match self.client.query_with(&Query::Get { key: key.to_owned() }, consistency).await? {
-            Answer::Value(value) => Ok(value),
-            Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
-                Err(wrong_kind())
-            }
-        }
+        let answer =
+            self.client.query_with(&Query::Get { key: key.to_owned() }, consistency).await?;
+        let Answer::Value(value) = answer else { return Err(wrong_kind()) };
+        Ok(value)
     }
 
     /// Returns a page of the keys that start with `prefix` and come after `after`, in byte order.
@@ -132,12 +131,10 @@ impl Clerk {
     ) -> Result<Page, ClientError> {
         let prefix = prefix.to_owned();
         let after = after.map(str::to_owned);
-        match self.client.query_with(&Query::Scan { prefix, after, limit }, consistency).await? {
-            Answer::Page(page) => Ok(page),
-            Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
-                Err(wrong_kind())
-            }
-        }
+        let answer =
+            self.client.query_with(&Query::Scan { prefix, after, limit }, consistency).await?;
+        let Answer::Page(page) = answer else { return Err(wrong_kind()) };
+        Ok(page)
     }
 
     /// Returns the revision of the last change to the store. To see every later change, start a
@@ -245,7 +242,7 @@ impl Clerk {
     /// # Errors
     /// Returns a [`LeaseError`]. If the lease was granted despite the error, it ends by itself.
     pub async fn grant(&self, ttl: Duration) -> Result<LeaseId, LeaseError> {
-        error::granted(&self.carry_out(&Command::Grant { ttl }).await?)
+        granted(&self.carry_out(&Command::Grant { ttl }).await?.response)
     }
 
     /// Renews a lease, so that its time to live starts again, and returns the time to live. The
@@ -258,7 +255,7 @@ impl Clerk {
     pub async fn keep_alive(&self, lease: LeaseId) -> Result<Duration, LeaseError> {
         // A duplicate only renews the lease once more, so this command needs no session.
         let command = Command::KeepAlive { lease };
-        error::kept_alive(&self.client.propose_until_answered(&command).await?)
+        kept_alive(&self.client.propose_until_answered(&command).await?.response)
     }
 
     /// Ends a lease and deletes its keys. Revoking a lease that has already ended succeeds.
@@ -274,12 +271,9 @@ impl Clerk {
     /// # Errors
     /// Returns an error if no answer came in time.
     pub async fn lease(&self, lease: LeaseId) -> Result<Option<LeaseInfo>, ClientError> {
-        match self.client.query(&Query::Lease { lease }).await? {
-            Answer::Lease(lease) => Ok(lease),
-            Answer::Value(_) | Answer::Page(_) | Answer::Changes(_) | Answer::NodeInfo(_) => {
-                Err(wrong_kind())
-            }
-        }
+        let answer = self.client.query(&Query::Lease { lease }).await?;
+        let Answer::Lease(lease) = answer else { return Err(wrong_kind()) };
+        Ok(lease)
     }
 
     /// Resends the command only if the session or the command's own condition rejects a duplicate.

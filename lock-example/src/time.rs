@@ -35,10 +35,7 @@ pub(crate) async fn within<T>(
     timeout: Duration,
     work: impl Future<Output = T>,
 ) -> Option<T> {
-    match select(pin!(work), runtime.sleep(timeout)).await {
-        Either::Left((done, _)) => Some(done),
-        Either::Right(_) => None,
-    }
+    until(runtime.sleep(timeout), work).await
 }
 
 /// Returns the result of `work`, or `None` if `end` completes first. `work` is then dropped.

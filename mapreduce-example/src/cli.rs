@@ -20,7 +20,8 @@ use crate::blocking::spawn_blocking;
 use crate::client::{TIMEOUT, worker_client};
 use crate::coordinator::{Clerk, Coordinator};
 use crate::dashboard::Server;
-use crate::data::TextOptions;
+use crate::data::{Stores, TextOptions};
+use crate::execute::{DataExecutor, Limits};
 use crate::generate::generate;
 use crate::job::Registry;
 use crate::process::{self, log_to_stderr};
@@ -221,6 +222,10 @@ struct WorkerArgs {
     /// [default: 30]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     timeout: Option<Duration>,
+    /// Let jobs read and write only below this folder or URL. Repeat the option for several [default: none
+    /// if the worker has a key, and otherwise all]
+    #[arg(long, value_name = "DIR|URL")]
+    folder: Vec<String>,
     /// The number of concurrent tasks [default: one for each core]
     #[arg(long, value_name = "N", value_parser = slots)]
     slots: Option<u32>,
@@ -378,12 +383,32 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
 }
 
 async fn work(args: WorkerArgs, registry: Registry) -> Result<(), Failure> {
-    let WorkerArgs { cluster, timeout, slots, hang: HangArgs { seconds }, json, with_parent } =
-        args;
+    let WorkerArgs {
+        cluster,
+        timeout,
+        folder,
+        slots,
+        hang: HangArgs { seconds },
+        json,
+        with_parent,
+    } = args;
     let slots = slots.unwrap_or_else(cores);
     let hang_max = Duration::from_secs(seconds);
     let coordinator = worker_client(cluster, timeout.unwrap_or(TIMEOUT));
-    match process::work(coordinator, slots, hang_max, registry, with_parent, json).await? {
+    // Without a key, only this user can submit jobs. The workers of `run` get only the job of `run`.
+    let is_confined =
+        !folder.is_empty() || (raft_service::tls::current().is_some() && !with_parent);
+    if is_confined && folder.is_empty() {
+        tracing::warn!(
+            "this worker fails all tasks, because no --folder says which files it may use"
+        );
+    }
+    let stores = match is_confined {
+        true => Stores::new().within(&folder).map_err(Failure::environment)?,
+        false => Stores::new(),
+    };
+    let executor = DataExecutor::new(registry, stores, Limits::default());
+    match process::work(coordinator, slots, hang_max, executor, with_parent, json).await? {
         Ended::AllDone if with_parent => std::process::exit(process::ALL_IS_DONE.into()),
         Ended::AllDone | Ended::Stopped => Ok(()),
         Ended::Hung(id) => {

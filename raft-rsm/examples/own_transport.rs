@@ -239,6 +239,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for id in ids {
         let data = dir.path().join(id.to_string());
         std::fs::create_dir(&data)?;
+        if id == ids[0] {
+            // Your installation does this once, and not at each start.
+            raft_rsm::init(&data)?;
+        }
         let options =
             ServeOptions::auto(&cluster, id, data).own_transport(Factory(Arc::clone(&hub)));
         replicas.push(block_on(options.serve(Counter(0)))?);

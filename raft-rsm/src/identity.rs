@@ -5,6 +5,7 @@ mod group;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 pub use raft_core::Incarnation;
@@ -24,6 +25,41 @@ const ADDRESS_BYTES_MAX: usize = 253 + 1 + 5;
 /// The id of a cluster. Nodes with different cluster ids refuse to connect to each other.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
+
+// The high half of an id is random. The low half tells where the cluster comes from, so that a handshake shows it:
+// `Begin::Anew` takes it from the list of nodes, and each recovery adds 1 to its last byte. This is no proof, because
+// two clusters can come from one list or one backup. So a client only refuses because of it, and never chooses.
+impl ClusterId {
+    const ORIGIN: u64 = u32::MAX as u64;
+    const GENERATION: u64 = u8::MAX as u64;
+
+    /// Returns an id with the same origin.
+    pub(crate) fn redrawn(self, random: u64) -> ClusterId {
+        ClusterId((random & !ClusterId::ORIGIN) | (self.0 & ClusterId::ORIGIN))
+    }
+
+    /// Returns the id for the cluster that a recovery makes of this one.
+    pub(crate) fn successor(self, random: u64) -> ClusterId {
+        let generation = self.0.wrapping_add(1) & ClusterId::GENERATION;
+        ClusterId((self.0 & !ClusterId::GENERATION) | generation).redrawn(random)
+    }
+
+    /// Returns whether [`crate::Begin::Anew`] has founded this cluster with this list.
+    pub(crate) fn is_of(self, list: &Cluster) -> bool {
+        list.default_id().redrawn(self.0) == self
+    }
+
+    /// Returns whether up to 127 recoveries or restores may have made this cluster of the cluster `old`.
+    pub(crate) fn replaces(self, old: ClusterId) -> bool {
+        let changed = self.0 ^ old.0;
+        let recoveries = self.0.wrapping_sub(old.0) & ClusterId::GENERATION;
+        // Ids that a user has chosen may differ only at the end.
+        let is_redrawn = changed > ClusterId::ORIGIN;
+        is_redrawn
+            && changed & ClusterId::ORIGIN <= ClusterId::GENERATION
+            && (1..128).contains(&recoveries)
+    }
+}
 
 /// The identity of a node. The data directory stores it, and the node sends it in each handshake.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,12 +244,19 @@ impl Cluster {
     }
 
     /// Returns a cluster id that depends only on the members and their addresses. It is the FNV-1a hash of
-    /// the text form, which is sorted by id. So all nodes compute the same id, provided that they are given
-    /// the same members when the cluster first starts. Later, members and addresses may change, but the id in
-    /// the data directories stays the same.
+    /// the text form, which is sorted by id. A new cluster gets this id only if its nodes cannot agree on a random
+    /// one: see [`crate::Begin::storage`].
     #[must_use]
     pub fn default_id(&self) -> ClusterId {
         hash(&self.to_string())
+    }
+
+    /// Returns whether the texts of all addresses name this machine.
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.addresses().map(|(_, address)| crate::host_in(address)).all(|host| {
+            host.eq_ignore_ascii_case("localhost")
+                || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+        })
     }
 }
 

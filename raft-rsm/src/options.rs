@@ -214,7 +214,8 @@ pub struct Options {
     /// answered a leader. If the option is set on a sole voter, the node waits for at least three seconds, so
     /// that members which are missing from its data have time to connect to it.
     ///
-    /// Set this option if the data directory may be an old copy. An old copy then cannot cause the loss of an
+    /// A node on copied files verifies that start by itself. Set this option if the whole disk may be an old image.
+    /// An old copy then cannot cause the loss of an
     /// acknowledged command. In return, the node does not begin to work while another member is down. Also,
     /// until the node has caught up, it votes only for candidates that have all the entries which the other
     /// voters have reported in their answers. The option needs [`crate::Raft::start_with_connector`], which

@@ -152,6 +152,21 @@ pub(crate) fn of_safety() -> Vec<Box<dyn Checker>> {
     ]
 }
 
+/// The checkers of elections and logs, which assume nothing about the state machine.
+pub(crate) struct RaftCheckers(pub(crate) Vec<Box<dyn Checker>>);
+
+impl Default for RaftCheckers {
+    fn default() -> RaftCheckers {
+        RaftCheckers(vec![
+            Box::new(ElectionSafety::default()),
+            Box::new(LeaderAppendOnly::default()),
+            Box::new(LogMatching::default()),
+            Box::new(LeaderCompleteness),
+            Box::new(Durability::default()),
+        ])
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -72,7 +72,6 @@ use self::ports::Ports;
 use self::priorities::Priorities;
 pub(crate) use self::program::Program;
 use self::rot::Rot;
-pub(crate) use self::start::CLUSTER;
 use self::start::Start;
 use self::upgrades::Versions;
 use crate::disk::Disk;
@@ -372,6 +371,7 @@ impl AnyCluster {
         let shared = &self.shared;
         self.draw_priority(id);
         let first_start = self.first_start();
+        let is_id_known = self.cluster_id().is_some();
         let mut nodes = self.nodes();
         let Some(node) = nodes.get_mut(&id).filter(|node| node.life.is_none()) else { return };
         node.lives += 1;
@@ -400,12 +400,12 @@ impl AnyCluster {
         });
         let joins = node.setup.is_spare || matches!(node.lost, Some(Lost::Noticed));
         let has_cluster_id = match first_start {
-            FirstStart::Prepared => true,
+            FirstStart::Prepared | FirstStart::Automatic => is_id_known,
+            FirstStart::Explicit { .. } if !is_id_known => false,
             FirstStart::Explicit { .. } if joins => {
                 shared.random.fork(&format!("cluster id {id} {}", node.lives)).chance(0.3)
             }
             FirstStart::Explicit { has_id } => has_id,
-            FirstStart::Automatic => false,
         };
         let start = Start {
             id,

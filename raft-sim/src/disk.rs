@@ -75,6 +75,8 @@ struct State {
     packing_delay: Duration,
     /// The inode of the latest write.
     last_written: u64,
+    /// The birth time of all files, in seconds. It changes only when they are copied.
+    born_at: u64,
     counters: DiskCounters,
     /// The random generator for the effects of faults. Additional disk work or reads must not change these
     /// effects, so they have separate generators: `time_random` for the durations of disk work, and
@@ -101,6 +103,7 @@ impl Disk {
             reuses_files: false,
             packing_delay: Duration::ZERO,
             last_written: 0,
+            born_at: 0,
             counters: DiskCounters::default(),
             time_random: random.fork("time"),
             read_random: random.fork("read"),
@@ -271,6 +274,11 @@ impl Disk {
         let mut state = self.lock();
         copy.restore(&mut state);
         state.drop_unreachable();
+    }
+
+    /// Makes all files look as after `cp -a`.
+    pub(crate) fn renew_birth_times(&self) {
+        self.lock().born_at += 1;
     }
 
     /// Deletes everything, and kills the process that uses the disk.

@@ -38,7 +38,7 @@ mod watch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -64,6 +64,7 @@ use crate::expected_errors::{is_damage_of_rows, is_planned_panic};
 use crate::names::{START_TASK, TaskKind, WorkKind};
 use crate::network::Network;
 use crate::runtime::{Clock, ProcessRuntime, WorkTime};
+use crate::sync::lock;
 
 /// The group id in the packets that concern two hosts and not one group: beats, promises and withdrawal
 /// notices.
@@ -487,8 +488,4 @@ impl World {
     fn trace(&self, line: std::fmt::Arguments<'_>) {
         self.watch.trace(line);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -108,6 +108,7 @@ pub mod runtime;
 mod shrink;
 mod simulation;
 mod swarm;
+mod sync;
 mod timeline;
 mod trace;
 pub mod workload;

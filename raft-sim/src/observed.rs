@@ -33,13 +33,14 @@ pub(crate) use self::refusals::{REFUSED_SNAPSHOTS, real_refusal};
 pub(crate) use self::rows::{RowLayout, bookmark_if_whole};
 pub(crate) use self::storage::ObservedStorage;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raft_rsm::raft_core::{EntryId, NodeId};
 
 use self::replay::Replay;
 use crate::event::{Event, Listener};
 use crate::executor::Executor;
+use crate::sync::lock;
 
 /// Reports events of one node to the listener.
 #[derive(Clone)]
@@ -81,15 +82,11 @@ impl Observer {
 
     /// Records that the node has answered a query.
     pub(crate) fn answered(&self) {
-        self.replay().has_answered = true;
-    }
-
-    fn replay(&self) -> std::sync::MutexGuard<'_, Replay> {
-        self.replay.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.replay).has_answered = true;
     }
 
     fn emit(&self, event: Event) {
-        if let Err(problem) = self.replay().observe(&event) {
+        if let Err(problem) = lock(&self.replay).observe(&event) {
             self.ledger.early_answer.get_or_init(|| problem);
         }
         self.listener.event(self.executor.now(), event);
@@ -99,10 +96,6 @@ impl Observer {
     fn emit_fault(&self, kind: &'static str, what: String) {
         self.emit(Event::Fault { kind, what });
         self.emit(Event::FaultEnded { kind });
-    }
-
-    fn opened(&self) -> std::sync::MutexGuard<'_, EntryId> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

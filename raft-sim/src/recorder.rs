@@ -30,6 +30,7 @@ pub(crate) struct Recorder {
     inner: Mutex<Inner>,
 }
 
+#[derive(Default)]
 struct Inner {
     digest: Fnv,
     events: u64,
@@ -50,20 +51,7 @@ impl Recorder {
     /// Creates a recorder with these checkers. `trace` receives one line for each event.
     #[must_use]
     pub(crate) fn new(checkers: Vec<Box<dyn Checker>>, trace: Option<TraceTo>) -> Recorder {
-        let inner = Inner {
-            digest: Fnv::default(),
-            events: 0,
-            counts: Counts::default(),
-            counting: Counting::default(),
-            longest: Longest::default(),
-            checkers,
-            view: View::default(),
-            applications: Applications::default(),
-            trace,
-            timeline: None,
-            violation: None,
-            is_closed: false,
-        };
+        let inner = Inner { checkers, trace, ..Inner::default() };
         Recorder { inner: Mutex::new(inner) }
     }
 

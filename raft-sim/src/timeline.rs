@@ -12,7 +12,7 @@ mod steps;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use self::record::Record;
@@ -20,6 +20,7 @@ use crate::checkers::View;
 use crate::event::Event;
 use crate::plan::Plan;
 use crate::recorder::Violation;
+use crate::sync::lock;
 
 const PAGE: &str = include_str!("timeline/page.html");
 
@@ -74,15 +75,15 @@ impl Timeline {
     /// Returns the page. It shows `replay` as the command that repeats the run.
     #[must_use]
     pub fn html(&self, replay: &str) -> String {
-        PAGE.replacen(PLACEHOLDER, &json::data(&self.lock(), replay), 1)
+        PAGE.replacen(PLACEHOLDER, &json::data(&lock(&self.recording), replay), 1)
     }
 
     pub(crate) fn begin(&self, plan: &Plan) {
-        *self.lock() = Recording { plan: Some(plan.clone()), ..Recording::default() };
+        *lock(&self.recording) = Recording { plan: Some(plan.clone()), ..Recording::default() };
     }
 
     pub(crate) fn record(&self, now: Duration, before: &View, event: &Event) {
-        let recording = &mut *self.lock();
+        let recording = &mut *lock(&self.recording);
         let record = Record::new(recording.events, now, before, event);
         recording.events += 1;
         match record.fact.is_state() {
@@ -93,15 +94,11 @@ impl Timeline {
 
     /// Only the first violation is kept.
     pub(crate) fn violate(&self, violation: &Violation, is_last_event_wrong: bool) {
-        let mut recording = self.lock();
+        let mut recording = lock(&self.recording);
         if recording.violation.is_none() {
             recording.violation = Some(violation.clone());
             recording.is_last_event_wrong = is_last_event_wrong;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Recording> {
-        self.recording.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -127,7 +124,9 @@ impl Queue {
 
 impl fmt::Debug for Timeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Timeline").field("events", &self.lock().events).finish_non_exhaustive()
+        f.debug_struct("Timeline")
+            .field("events", &lock(&self.recording).events)
+            .finish_non_exhaustive()
     }
 }
 
@@ -142,7 +141,7 @@ mod tests {
         record(&Event::Fault { kind: "pause", what: "node 1".to_owned() });
         let long = Event::OperationBegan { client: 0, operation: "€".repeat(1000) };
         (0..5000).for_each(|_| record(&long));
-        let recording = timeline.lock();
+        let recording = lock(&timeline.recording);
         let records = recording.records();
         assert_eq!(records[0].text, "FAULT pause: node 1");
         assert!(records[1].number > 1 && records[1].text.ends_with("€…"));

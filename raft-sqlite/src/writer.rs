@@ -32,11 +32,13 @@ use crate::schema::Schema;
 use crate::{AddFunctions, SqlError, bookmark, functions, keys, merges, quoted, shrink};
 
 /// These settings keep a transaction's changes in memory, so a full disk causes an error only at the commit.
+/// Deleted rows are overwritten, because snapshots and backups copy whole pages.
 const SETTINGS: &str = "
     PRAGMA foreign_keys = ON;
     PRAGMA temp_store = MEMORY;
     PRAGMA cache_size = -16384;
     PRAGMA cache_spill = OFF;
+    PRAGMA secure_delete = ON;
     CREATE TEMP TABLE _raft_reset (unused);
     CREATE TABLE IF NOT EXISTS _raft_bookmark (frame BLOB NOT NULL);";
 

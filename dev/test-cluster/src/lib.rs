@@ -27,8 +27,8 @@ pub use self::memory::{
     slow_to_elect,
 };
 pub use self::site::{
-    CLUSTER, Elections, GROUP, Kind, Site, connect_options, node_ids, patient, patient_client,
-    patient_limits,
+    CLUSTER, Elections, GROUP, Kind, Site, connect_options, create_by_hand, node_ids, patient,
+    patient_client, patient_limits,
 };
 
 /// Returns a message from incarnation 0 of `from`.

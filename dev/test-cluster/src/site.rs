@@ -16,11 +16,14 @@ mod waits;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rsm::host::{GroupId, Host, HostClient, HostOptions};
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::storage::fs::StdFileSystem;
+use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::{
     Begin, Client, Cluster, ClusterId, ConnectOptions, NodeId, Options, Raft, ServeError,
     ServeOptions, StateMachine, block_on,
@@ -224,7 +227,13 @@ impl<M: StateMachine> Site<M> {
     pub fn try_start(&mut self, id: u64) -> Result<(), ServeError> {
         fs::create_dir_all(self.path(id)).unwrap();
         match self.kind() {
-            Kind::Files | Kind::OwnStorage => self.serve(id, self.serve_options(id)),
+            Kind::Files | Kind::OwnStorage => {
+                if self.list().addresses().any(|(_, it)| !it.starts_with("127.")) {
+                    // This fails if the node has data.
+                    let _ = raft_rsm::init(self.path(id));
+                }
+                self.serve(id, self.serve_options(id))
+            }
             Kind::Hosts => self.serve_host(id, self.host_options(id)),
             Kind::Memory => {
                 let (options, storage, transport, runtime) = self.setup.in_memory(id);
@@ -238,6 +247,12 @@ impl<M: StateMachine> Site<M> {
     /// Starts a node with `begin`.
     pub fn begin(&mut self, id: u64, begin: Begin) {
         self.try_begin(id, begin).unwrap();
+    }
+
+    /// Starts a founder of `cluster` without asking other nodes, as [`Begin::storage`] does if none answers.
+    pub fn begin_by_hand(&mut self, id: u64, cluster: ClusterId) {
+        create_by_hand(&self.path(id), NodeId(id), cluster, self.list());
+        self.begin(id, Begin::Again);
     }
 
     pub fn try_begin(&mut self, id: u64, begin: Begin) -> Result<(), ServeError> {
@@ -319,6 +334,14 @@ impl<M: StateMachine> Site<M> {
     fn started(&self) -> Vec<u64> {
         self.nodes.keys().chain(self.hosts.keys()).copied().collect()
     }
+}
+
+/// Creates the data directory of a founder of `cluster`.
+pub fn create_by_hand(dir: &Path, node: NodeId, cluster: ClusterId, list: &Cluster) {
+    let options = FileStorageOptions::new(dir, cluster, node);
+    let runtime = Arc::new(ThreadRuntime::new());
+    block_on(FileStorage::create(options, list.configuration(), Arc::new(StdFileSystem), runtime))
+        .unwrap();
 }
 
 impl<M: StateMachine> Drop for Site<M> {

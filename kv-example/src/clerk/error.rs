@@ -158,8 +158,8 @@ pub(super) fn transact(answered: Answered<Response>) -> Result<Revision, Transac
     }
 }
 
-pub(super) fn granted(answered: &Answered<Response>) -> Result<LeaseId, LeaseError> {
-    match answered.response {
+pub(crate) fn granted(response: &Response) -> Result<LeaseId, LeaseError> {
+    match *response {
         Response::Granted { lease } => Ok(lease),
         Response::TooMany => Err(LeaseError::TooMany),
         Response::Written { .. }
@@ -175,8 +175,8 @@ pub(super) fn granted(answered: &Answered<Response>) -> Result<LeaseId, LeaseErr
     }
 }
 
-pub(super) fn kept_alive(answered: &Answered<Response>) -> Result<Duration, LeaseError> {
-    match answered.response {
+pub(crate) fn kept_alive(response: &Response) -> Result<Duration, LeaseError> {
+    match *response {
         Response::KeptAlive { ttl } => Ok(ttl),
         Response::NoLease => Err(LeaseError::NoLease),
         Response::Written { .. }

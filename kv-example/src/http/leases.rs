@@ -15,6 +15,7 @@ use serde_json::json;
 use super::request::{NoParameters, Parameters};
 use super::write::carry_out;
 use super::{Node, error, json_response};
+use crate::clerk::{self, LeaseError};
 use crate::store::{Answer, Command, LeaseId, LeaseInfo, Query, Response as Outcome};
 
 /// The maximum size of the body of a request for a lease.
@@ -54,8 +55,8 @@ pub(super) async fn grant(
     let Some(ttl) = ttl else {
         return Err(error::bad("bad-json", "ttl_seconds must be a number greater than 0"));
     };
-    match carry_out(&node, Command::Grant { ttl }).await? {
-        Outcome::Granted { lease } => {
+    match clerk::granted(&carry_out(&node, Command::Grant { ttl }).await?) {
+        Ok(lease) => {
             let granted = json!({ "id": lease.0, "ttl_seconds": ttl.as_secs_f64() });
             let mut response = json_response(StatusCode::CREATED, &granted);
             if let Ok(location) = HeaderValue::from_str(&location(lease, version, &headers)) {
@@ -63,17 +64,10 @@ pub(super) async fn grant(
             }
             Ok(response)
         }
-        Outcome::TooMany => Err(HttpError::unavailable("leases-full", "there are too many leases")),
-        Outcome::Written { .. }
-        | Outcome::Deleted { .. }
-        | Outcome::VersionMismatch { .. }
-        | Outcome::NoKey
-        | Outcome::Committed { .. }
-        | Outcome::ConditionFailed { .. }
-        | Outcome::KeptAlive { .. }
-        | Outcome::Created { .. }
-        | Outcome::Revoked
-        | Outcome::NoLease => Err(error::wrong_kind()),
+        Err(LeaseError::TooMany) => {
+            Err(HttpError::unavailable("leases-full", "there are too many leases"))
+        }
+        Err(LeaseError::NoLease | LeaseError::Client(_)) => Err(error::wrong_kind()),
     }
 }
 
@@ -98,22 +92,13 @@ pub(super) async fn keep_alive(
     Id(lease): Id,
     _: Parameters<NoParameters>,
 ) -> Result<Response, HttpError> {
-    match carry_out(&node, Command::KeepAlive { lease }).await? {
-        Outcome::KeptAlive { ttl } => {
+    match clerk::kept_alive(&carry_out(&node, Command::KeepAlive { lease }).await?) {
+        Ok(ttl) => {
             let kept = json!({ "id": lease.0, "ttl_seconds": ttl.as_secs_f64() });
             Ok(json_response(StatusCode::OK, &kept))
         }
-        Outcome::NoLease => Err(error::no_lease(StatusCode::NOT_FOUND)),
-        Outcome::Written { .. }
-        | Outcome::Deleted { .. }
-        | Outcome::VersionMismatch { .. }
-        | Outcome::NoKey
-        | Outcome::Committed { .. }
-        | Outcome::ConditionFailed { .. }
-        | Outcome::Granted { .. }
-        | Outcome::Created { .. }
-        | Outcome::Revoked
-        | Outcome::TooMany => Err(error::wrong_kind()),
+        Err(LeaseError::NoLease) => Err(error::no_lease(StatusCode::NOT_FOUND)),
+        Err(LeaseError::TooMany | LeaseError::Client(_)) => Err(error::wrong_kind()),
     }
 }
 

@@ -35,12 +35,10 @@ pub(super) async fn get(
         let message = format!("limit is {limit}; expected a number from 1 to {LIMIT_MAX}");
         return Err(error::bad("bad-query", message));
     }
-    match node.caller.query_with(Query::Scan { prefix, after, limit }, consistency.into()).await? {
-        Answer::Page(page) => Ok(Json(page_json(&page))),
-        Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
-            Err(error::wrong_kind())
-        }
-    }
+    let answer =
+        node.caller.query_with(Query::Scan { prefix, after, limit }, consistency.into()).await?;
+    let Answer::Page(page) = answer else { return Err(error::wrong_kind()) };
+    Ok(Json(page_json(&page)))
 }
 
 fn page_json(page: &Page) -> Value {

@@ -199,12 +199,9 @@ impl Watch {
 
     async fn ask_the_store(&self, wait: Duration) -> Result<Changes, HttpError> {
         let query = Query::Changes { prefix: self.prefix.clone(), from: self.next };
-        match self.node.caller.query_when_ready(query, wait).await? {
-            Answer::Changes(changes) => Ok(changes),
-            Answer::Value(_) | Answer::Page(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
-                Err(error::wrong_kind())
-            }
-        }
+        let answer = self.node.caller.query_when_ready(query, wait).await?;
+        let Answer::Changes(changes) = answer else { return Err(error::wrong_kind()) };
+        Ok(changes)
     }
 
     /// Converts events to items of the stream, and updates the position.
@@ -249,12 +246,9 @@ fn bytes_of(changes: &Changes) -> usize {
 impl Node {
     async fn revision(&self) -> Result<Revision, HttpError> {
         let query = Query::Scan { prefix: String::new(), after: None, limit: 0 };
-        match self.caller.query(query).await? {
-            Answer::Page(page) => Ok(page.revision),
-            Answer::Value(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::NodeInfo(_) => {
-                Err(error::wrong_kind())
-            }
-        }
+        let answer = self.caller.query(query).await?;
+        let Answer::Page(page) = answer else { return Err(error::wrong_kind()) };
+        Ok(page.revision)
     }
 }
 

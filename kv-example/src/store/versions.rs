@@ -15,8 +15,8 @@ use super::repeats::{RECOVERY_SKIPS, Repeats};
 /// A recovery continues at the number of microseconds since 1970, which is above this one.
 const RECOVERED_INDEX_MIN: u64 = 1 << 50;
 
-/// A new cluster runs version 1 of the state machine until its last member has started, and records no deletions
-/// meanwhile. Up to this log time, the store assumes that there were none, so that its keys still count from 1.
+/// Up to release 0.2.0, a new cluster ran version 1 of the state machine until its last member had started, and recorded
+/// no deletions meanwhile. Up to this log time, the store assumes that there were none, so that its keys still count from 1.
 pub(crate) const FOUNDING_MAX: Duration = Duration::from_mins(1);
 
 /// Upper bounds for the versions that the store has forgotten.

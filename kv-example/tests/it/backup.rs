@@ -222,7 +222,7 @@ fn back_up(data: &Path, to: &Path) -> String {
 }
 
 #[test]
-fn backup_fails_only_if_it_is_known_to_be_outdated() {
+fn backup_fails_unless_a_leader_confirms_it() {
     let mut cluster = start_cluster(3, &[]);
     cluster.run(&["put", "key", "first"]).ok();
     for id in 1..=3 {
@@ -246,7 +246,18 @@ fn backup_fails_only_if_it_is_known_to_be_outdated() {
             .contains("not a member")
     });
     (1..=2).for_each(|id| cluster.kill(id));
-    assert!(warnings(&cluster, 1).contains("no leader of its cluster answers"));
+    let ran = run(&[
+        "backup",
+        "--data",
+        cluster.data(1).to_str().unwrap(),
+        "--to",
+        &cluster.path("last"),
+    ]);
+    assert!(
+        ran.code == Some(1) && ran.stderr.contains("no leader of its cluster answers"),
+        "{ran:?}"
+    );
+    run(&["inspect", "--data", &cluster.path("last")]).ok();
 }
 
 /// An earlier backup stands for the directory of a leader whose disk is stuck.

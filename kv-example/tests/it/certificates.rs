@@ -175,7 +175,9 @@ fn commands_do_not_report_a_refusal_as_silence() {
         }
     });
     let first = cluster.data(1).display().to_string();
-    names_refusal(&run(&["backup", "--data", &first, "--to", &backup, "--tls", &tls]).ok());
+    let unconfirmed = run(&["backup", "--data", &first, "--to", &backup, "--tls", &tls]);
+    names_refusal(&unconfirmed);
+    assert_eq!(unconfirmed.code, Some(1));
 
     cluster.kill(3);
     fs::remove_dir_all(certs.path("node3")).unwrap();

@@ -6,7 +6,9 @@ use std::fs;
 use test_support::{eventually, wait_until};
 
 use crate::load::Load;
-use crate::process::{Cluster, NO_ELECTION, led_by_first, run, start_cluster};
+use crate::process::{
+    Cluster, NO_ELECTION, create_by_hand, id_of, led_by_first, run, start_cluster,
+};
 
 /// How often `machines_are_replaced_under_load` replaces all three nodes.
 fn rounds() -> usize {
@@ -126,16 +128,13 @@ fn join_succeeds_after_crash_during_first_start() {
 /// The restarted node has lost its disk, and so does not know that it ever voted. This case comes
 /// from TigerBeetle's notes on recovery.
 #[test]
-#[cfg_attr(windows, ignore = "it needs signals")]
 fn node_initialized_after_disk_loss_does_not_count() {
     let mut cluster = start_cluster(3, &[]);
     cluster.run(&["put", "k", "v"]).ok();
     let named = incarnation_of_second(&cluster);
     cluster.lose(2);
-    // Pause the other nodes. Otherwise they would tell the new node that node 2 has run before.
-    [1, 3].iter().for_each(|id| cluster.node(*id).signal("STOP"));
-    cluster.restart_with(2, &["--init", "--snapshot-log-bytes", "1000000"]);
-    [1, 3].iter().for_each(|id| cluster.node(*id).signal("CONT"));
+    create_by_hand(&cluster, 2, id_of(&cluster, 1));
+    cluster.restart_with(2, &["--snapshot-log-bytes", "1000000"]);
     assert_eq!(cluster.member(2)["other_incarnation"], true);
     assert!(cluster.run(&["members"]).ok().text().contains("as another incarnation"));
     // The other nodes refuse all messages of the new node, and the log of the new node says why.

@@ -41,7 +41,7 @@ fn restarted_node_ignores_changed_cluster_text() {
 #[test]
 fn node_outside_cluster_text_starts_with_listen_option() {
     let mut cluster = start_cluster(1, &[]);
-    let address = cluster.join(9, "--init");
+    let address = cluster.join(9, "--join");
     let status = run(&["status", "--json", "--cluster", &format!("9={address}")]).ok().json();
     let own = status.as_array().unwrap().iter().find(|status| status["id"] == 9).unwrap();
     assert_eq!(own["role"], "follower");

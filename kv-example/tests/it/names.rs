@@ -143,6 +143,8 @@ fn automatic_node_waits_until_its_own_name_is_known() {
         return;
     }
     let mut cluster = listed("1=alpha:7101", &["--insecure", "--http", "127.0.0.1:8101"]);
+    std::fs::create_dir(cluster.data(1)).unwrap();
+    Ran::of(Command::new(PROGRAM).args(["init", "--data"]).arg(cluster.data(1))).ok();
     // Start twice: the node must wait both at its first start and when it already has data.
     for _ in 0..2 {
         std::fs::write(hosts_file(), "").unwrap();

@@ -130,3 +130,44 @@ fn key_of_another_owner_is_refused_only_if_all_can_read_it() {
     put(0o750, 0o644).ok();
     put(0o755, 0o644).fails(2, &["copy: the key has the mode 644", "chmod o-rw"]);
 }
+
+#[test]
+fn node_starts_on_what_root_has_restored_or_recovered() {
+    let Some(shared) = Shared::new() else { return };
+    let mut cluster = start_cluster(1, &[]);
+    let (backup, members) = (cluster.path("backup"), cluster.members.clone());
+    cluster.run(&["put", "k", "v"]).ok();
+    cluster.run(&["backup", "--to", &backup]).ok();
+    cluster.terminate(1);
+    let home = shared.0.path().join("home");
+    fs::create_dir(&home).unwrap();
+    chown(&home, Some(ALICE), Some(ALICE)).unwrap();
+    for args in [&["restore", "--from", &backup][..], &["recover", "--yes"]] {
+        let mut as_root = Command::new(PROGRAM);
+        Ran::of(as_root.args(args).args(["--members", &members, "--data"]).arg(home.join("data")))
+            .ok();
+        let mut node =
+            shared.command(ALICE, &cluster, &["node", "--id", "1", "--data", "home/data"]);
+        cluster.start(1, &mut node);
+        assert_eq!(cluster.run(&["get", "k"]).ok().text(), "v\n");
+        cluster.terminate(1);
+    }
+}
+
+#[test]
+fn directory_in_which_all_may_replace_files_is_refused() {
+    let Some(shared) = Shared::new() else { return };
+    let mut cluster = Cluster::new(PROGRAM, 1, &[]);
+    let data = shared.0.path().join("data");
+    fs::create_dir(&data).unwrap();
+    let mut node =
+        shared.command(ALICE, &cluster, &["node", "--auto", "--id", "1", "--data", "data"]);
+    // The modes of `/tmp`, and of a volume with `fsGroup`.
+    for mode in [0o1777, 0o2777] {
+        fs::set_permissions(&data, Permissions::from_mode(mode)).unwrap();
+        cluster.start(1, &mut node);
+        cluster.terminate(1);
+    }
+    fs::set_permissions(&data, Permissions::from_mode(0o777)).unwrap();
+    Ran::of(&mut node).fails_last(2, &["all users may replace", "chown"]);
+}

@@ -51,3 +51,13 @@ pub(crate) fn patient_client(members: &str) -> Client<Store> {
     let options = ConnectOptions::new(members.parse::<Members>().unwrap());
     options.deadline(TIME_LIMIT).call_timeout(TIME_LIMIT).connect()
 }
+
+/// Creates the directory of a founder of the cluster `of` without asking any node, as `Begin::storage` may.
+pub(crate) fn create_by_hand(cluster: &Cluster, id: usize, of: raft_rsm::ClusterId) {
+    let list = cluster.members.parse().unwrap();
+    test_cluster::create_by_hand(&cluster.data(id), raft_rsm::NodeId(id as u64), of, &list);
+}
+
+pub(crate) fn id_of(cluster: &Cluster, id: usize) -> raft_rsm::ClusterId {
+    raft_rsm::storage::Inspection::of(&cluster.data(id)).unwrap().identity.cluster
+}

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use test_support::{eventually, wait_until};
 
-use crate::process::{run, start_cluster};
+use crate::process::{create_by_hand, id_of, run, start_cluster};
 
 fn status(list: &str) -> Vec<Value> {
     serde_json::from_slice(&run(&["status", "--json", "--cluster", list]).ok().stdout).unwrap()
@@ -68,13 +68,14 @@ fn status_warns_of_two_clusters_with_one_id() {
     let address = first.join(4, "--join");
     first.add(4, &address);
     first.remove(2);
-    // Nodes 1 and 2 bootstrap a second cluster from the same list, so it gets the same cluster id.
+    // Nodes 1 and 2 bootstrap a second cluster with the same cluster id.
     // Node 3 must be down meanwhile, so that they cannot reach it.
     first.kill(3);
     first.lose(1);
     first.lose(2);
     for id in [1, 2] {
-        first.restart_with(id, &["--init"]);
+        create_by_hand(&first, id, id_of(&first, 3));
+        first.restart(id);
     }
     let two = first.members.rsplit_once(',').unwrap().0.to_owned();
     run(&["put", "k", "second", "--cluster", &two]).ok();

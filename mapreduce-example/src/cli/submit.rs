@@ -202,10 +202,10 @@ pub(super) async fn submit(args: SubmitArgs, registry: Registry) -> Result<(), F
         abandon(left).await;
         return Err(Failure::refused(failure));
     }
-    let are_found = spawn_blocking(move || check_results(&left)).await?;
+    let found = spawn_blocking(move || check_results(&left)).await?;
+    found.map_err(|problem| Failure::refused(format!("job {id} is done, but {problem}")))?;
     let text = match json {
         true => super::jobs::view_json(&view).to_string(),
-        false if !are_found => format!("job {id} is done, but its results were not found here"),
         false => format!("job {id} is done: the results are in {}", progress::place(&output)),
     };
     print_line(&text).map_err(|failure| failure.after(&format!("job {id} is done")))
@@ -222,17 +222,16 @@ fn marked(mut spec: JobSpec) -> JobSpec {
     spec
 }
 
-/// Returns whether the results of a successful job are here, and warns otherwise.
-fn check_results(spec: &JobSpec) -> bool {
+/// Fails unless the results of a successful job are here.
+fn check_results(spec: &JobSpec) -> Result<(), String> {
     let stores = Stores::new();
     data::unmark(&stores, spec);
     let output = progress::place(&spec.output);
     match Layout::new(&stores, spec).and_then(|layout| layout.is_published()) {
-        Ok(true) => return true,
-        Ok(false) => tracing::warn!(
-            "the results are not in {output} on this machine: the workers may not share this folder"
-        ),
-        Err(error) => tracing::warn!("cannot look for the results in {output}: {error}"),
+        Ok(true) => Ok(()),
+        Ok(false) => Err(format!(
+            "its results are not in {output} on this machine: the workers may not share this folder"
+        )),
+        Err(error) => Err(format!("its results in {output} cannot be checked: {error}")),
     }
-    false
 }

@@ -67,6 +67,8 @@ pub struct Stores {
     memory: Arc<InMemory>,
     others: Arc<Mutex<BTreeMap<String, Arc<dyn ObjectStore>>>>,
     watchdog: Option<Arc<dyn Stop>>,
+    /// The results of [`Location::real_folder`] for the only folders that may be used. `None` allows all.
+    folders: Option<Arc<[String]>>,
 }
 
 /// The maximum number of remote stores that stay open. Any further store is opened anew for each
@@ -86,7 +88,14 @@ impl Stores {
             memory: Arc::new(InMemory::new()),
             others: Arc::default(),
             watchdog: None,
+            folders: None,
         }
+    }
+
+    /// Returns these stores, restricted to the contents of `folders`.
+    pub(crate) fn within(self, folders: &[String]) -> Result<Stores, DataError> {
+        let real = folders.iter().map(|it| Ok(self.locate(it)?.real_folder()));
+        Ok(Stores { folders: Some(real.collect::<Result<_, DataError>>()?), ..self })
     }
 
     /// Returns a copy of these stores that calls `stop.is_stopped()` before and after each request. Each call
@@ -129,7 +138,16 @@ impl Stores {
             (store, limits.map_err(failed)?)
         };
         let watchdog = self.watchdog.clone();
-        Ok(Location { store, path, url, is_local, limits, watchdog, privacy: None })
+        let location = Location { store, path, url, is_local, limits, watchdog, privacy: None };
+        if let Some(folders) = &self.folders
+            && let real = location.real_folder()
+            && !folders.iter().any(|folder| real.starts_with(folder))
+        {
+            return Err(failed(
+                "this worker may not use it; name its folder with `worker --folder`".to_owned(),
+            ));
+        }
+        Ok(location)
     }
 
     fn other(&self, url: &Url, path: &Path) -> object_store::Result<Arc<dyn ObjectStore>> {
@@ -272,6 +290,17 @@ impl Location {
     #[must_use]
     pub fn local_path(&self) -> Option<PathBuf> {
         if self.is_local { self.url.to_file_path().ok() } else { None }
+    }
+
+    /// Returns the URL without symbolic links, and with a final slash. The place need not exist.
+    fn real_folder(&self) -> String {
+        let real = self.local_path().and_then(|path| {
+            let resolve = |above: &std::path::Path| {
+                Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?))
+            };
+            Url::from_file_path(path.ancestors().find_map(resolve)?).ok()
+        });
+        format!("{}/", real.as_ref().unwrap_or(&self.url).as_str().trim_end_matches('/'))
     }
 
     /// Returns the place with this name in this folder.

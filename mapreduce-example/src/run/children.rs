@@ -155,8 +155,8 @@ impl Children {
                 }
                 Err(_) => return Err(cannot_start(role, &silent())),
             }
-            running.introduce(role);
         }
+        self.running.iter_mut().for_each(|(role, running)| running.introduce(role));
         Ok(())
     }
 

@@ -41,6 +41,10 @@ const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 /// the addresses usually reports during this delay, so the client need not ask at all.
 const ASK_MEMBERS_PART: u32 = 10;
 
+/// Once the answers allow a choice, the other addresses get their time limit divided by this number. It is short,
+/// because each new client waits this long while a machine is down.
+const LATE_ANSWERS_PART: u32 = 4;
+
 /// The state of a client's choice of its cluster. In one *poll*, the client asks all its addresses
 /// which cluster they belong to. Concurrent operations share a poll.
 #[derive(Default)]
@@ -268,6 +272,7 @@ impl Router {
         // addresses, and `members` requests the list of members from the node that answered first.
         let mut waited = pin!(future::pending().left_future());
         let mut first = None;
+        let mut is_decided = false;
         let mut members = pin!(future::pending().left_future());
         loop {
             match select(answers.next(), select(waited.as_mut(), members.as_mut())).await {
@@ -299,8 +304,13 @@ impl Router {
                 }
                 Either::Left((None, _)) | Either::Right((Either::Left(_), _)) => break,
             }
-            if let Some(cluster) = tally.decided() {
-                return Some(cluster);
+            match tally.decided() {
+                Some(cluster) if tally.is_final() => return Some(cluster),
+                Some(_) if !std::mem::replace(&mut is_decided, true) => {
+                    let wait = wait.min(self.time_until(ends_at)) / LATE_ANSWERS_PART;
+                    waited.set(self.runtime.sleep(wait).right_future());
+                }
+                Some(_) | None => {}
             }
         }
         // If the deadline has shortened the wait, the silent nodes have not had enough time to answer. In

@@ -541,6 +541,13 @@ impl Groups {
 
     fn follow_with(&self, group: GroupId, record: Record, need: Need, age: Age) {
         lock(&self.reservations).remove(group);
+        // The data that was suspect is gone, or has caught up.
+        if (age == Age::Current || !matches!(record, Record::Replica(_)))
+            && self.parts.birth_time.set_suspect(group, false)
+        {
+            let file = Arc::clone(&self.parts.birth_time);
+            self.parts.lane(group).spawn_job(Job::Baseline, Box::new(move || file.store()));
+        }
         let mut slots = lock(&self.slots);
         let slot = match record {
             Record::Replica(_) if self.is_stopping.load(Ordering::Relaxed) => return,

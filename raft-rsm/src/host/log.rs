@@ -188,7 +188,7 @@ impl SharedLog {
         // Pass the host's options instead of `env.options`, so that an error message shows the host's
         // directory rather than the log's subfolder.
         check_belongs(dir.owner.identity, host)?;
-        old_files::protect(&*env.fs, &host.dir, &[SHARED, GROUPS]);
+        old_files::protect(&*env.fs, &host.dir, &[SHARED, GROUPS])?;
         let identity = dir.owner.identity;
         let (segments, replay) = read_log(&env, identity, Mending::write)?;
         let writer = reserve::at_start(&env, || Writer::open(&env, &dir, &segments, &replay))?;

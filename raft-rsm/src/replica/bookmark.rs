@@ -193,7 +193,8 @@ impl Bookmark {
     /// If a recovery has removed this bookmark's entry from the log, but the database is still safe to use,
     /// returns the last entry before that recovery. The caller moves the bookmark to the returned entry.
     ///
-    /// This applies only to a compacted `log` that ends with a recovery. `clusters` holds the data
+    /// This applies only to a `log` that ends with a recovery. It must be compacted, unless the state comes from the
+    /// leader: see [`Bookmark::stub_after_recovery`]. `clusters` holds the data
     /// directory's present cluster id, followed by its former ones.
     pub(crate) fn cut_off_at(
         &self,
@@ -230,11 +231,26 @@ impl Bookmark {
         let was_voter = |it: &Member| {
             it.incarnation.is_some() && configuration_at(log, cut).voters().contains(it)
         };
-        let skips_no_command = self.index() >= log.snapshot.as_ref()?.last.index
+        let skips_no_command = log.snapshot.as_ref().is_none_or(|it| self.index() >= it.last.index)
             && (self.index() > cut || self.meta.configuration.voters().iter().any(was_voter));
         let is_compacted = log.start.last.index > LogIndex::ZERO;
-        (is_former && skips_no_command && !is_in_log && is_compacted)
+        (is_former && skips_no_command && !is_in_log && (is_compacted || self.installed.is_some()))
             .then(|| SnapshotMeta::new(last, configuration_at(log, last.index).clone()))
+    }
+
+    /// A node may have saved the leader's state, and failed before it stored the stub. A recovery does not open the
+    /// database, so it has not compacted the log. Returns the stub up to which the start must do that, because a new
+    /// node would otherwise build an older state from the entries.
+    pub(crate) fn stub_after_recovery(
+        &self,
+        log: &Restored,
+        clusters: &[ClusterId],
+    ) -> Option<SnapshotMeta> {
+        self.installed.as_ref()?;
+        let index = self.index().min(self.cut_off_at(log, clusters)?.last.index);
+        let last = EntryId::new(log.terms.term(index)?, index);
+        (index > log.start.last.index)
+            .then(|| SnapshotMeta::new(last, configuration_at(log, index).clone()))
     }
 
     /// Replaces the bookmark's last entry, configuration and cluster id. Returns the encoded bookmark, for

@@ -9,6 +9,10 @@
 //! three nodes have lost their disks, and the third is slow to answer. If a majority of empty nodes sufficed,
 //! the two would found an empty cluster, and serve it in place of the one that has the data.
 //!
+//! All nodes are also empty if all volumes are missing. So a cluster on a network needs an operator's [`Consent`]
+//! on one node. Each node stores the first configuration before the cluster is founded. A node that then starts late
+//! can vote at once, even if the members have changed meanwhile.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `empty.rs` | how an empty node answers the other nodes |
@@ -27,13 +31,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use raft_core::{Configuration, Incarnation, NodeId};
+use raft_core::{Configuration, Incarnation};
 
 use self::decision::{Decision, Own};
 use self::empty::{Empty, EmptyNode};
 use self::poll::Asker;
 use crate::program::Program;
-use crate::storage::{EmptyDir, Env, FileStorage, FileStorageOptions};
+use crate::storage::consent::Consent;
+use crate::storage::{EmptyDir, Env, FileStorage, FileStorageOptions, StorageError};
 use crate::transport::TransportFactory;
 use crate::{Cluster, ClusterId, Identity, Runtime, ServeError};
 
@@ -61,10 +66,9 @@ impl Automatic {
         mut env: Env,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<Option<FileStorage>, ServeError> {
-        let FileStorageOptions { node, cluster: pinned, .. } = env.options;
         let Some(dir) = EmptyDir::open(&env).await? else { return Ok(None) };
-        let chosen = self.choose_cluster(node, dir.incarnation, pinned, waits_for);
-        let (cluster, configuration) = chosen.await?;
+        let (cluster, configuration) =
+            self.choose_cluster(&env, dir.incarnation, waits_for).await?;
         env.options.cluster = Some(cluster);
         Ok(Some(dir.create(&env, configuration).await?))
     }
@@ -73,21 +77,22 @@ impl Automatic {
     /// Returns that result.
     pub(super) fn choose_cluster<'a>(
         &'a self,
-        node: NodeId,
+        env: &'a Env,
         incarnation: Incarnation,
-        pinned: Option<ClusterId>,
         waits_for: &'a (dyn Fn(String) + Sync),
     ) -> BoxFuture<'a, Result<(ClusterId, Configuration), ServeError>> {
         Box::pin(async move {
+            let FileStorageOptions { node, cluster: pinned, .. } = env.options;
             let identity = Identity { cluster: ClusterId::NO_DATA, node, incarnation };
             let own = Own { pinned, ..self.own(identity) };
             let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
             let transport = self.ports.listen(identity).await?;
             transport.set_peers(&[]);
             transport.start(Arc::clone(&empty) as _, Arc::clone(&empty) as _);
-            let (cluster, configuration) = self.find_cluster(&own, &empty, waits_for).await;
+            let found = self.find_cluster(env, &own, &empty, waits_for).await;
             transport.shutdown().await;
             drop(transport);
+            let (cluster, configuration) = found?;
             tracing::info!(node = %own.id, %cluster, incarnation = %own.incarnation, "creating the data directory");
             Ok((cluster, configuration))
         })
@@ -96,10 +101,11 @@ impl Automatic {
     /// Returns the cluster of the node, and the configuration with which its log begins.
     async fn find_cluster(
         &self,
+        env: &Env,
         own: &Own<'_>,
         empty: &EmptyNode,
         waits_for: &(dyn Fn(String) + Sync),
-    ) -> (ClusterId, Configuration) {
+    ) -> Result<(ClusterId, Configuration), StorageError> {
         let say = |text: String| {
             empty.set_waits_for(&text);
             waits_for(text);
@@ -110,6 +116,8 @@ impl Automatic {
         // second poll must confirm this configuration.
         let mut suggested = None;
         loop {
+            let own = Own { consent: &Consent::read(env).await?, ..*own };
+            empty.set_consent(own.consent);
             let foundings = empty.foundings();
             let poll = asker.poll(suggested.is_some()).await;
             let found = match (own.decide(&poll), suggested.take()) {
@@ -125,13 +133,17 @@ impl Automatic {
                     continue;
                 }
                 (Decision::Found(_), Some(_)) => None,
+                (Decision::Agree(first), _) => {
+                    Consent::agree(env, first).await?;
+                    continue;
+                }
                 (Decision::Wait(text), _) => {
                     say(text);
                     None
                 }
             };
             if let Some(found) = found.filter(|_| empty.leave(foundings)) {
-                return found;
+                return Ok(found);
             }
             self.runtime.sleep(ASK_AGAIN).await;
         }

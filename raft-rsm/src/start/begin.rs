@@ -8,9 +8,12 @@ use raft_core::{Configuration, NodeId};
 
 use crate::error::Cause;
 use crate::runtime::Job;
-use crate::start::join::{cluster_of_majority, known_already, wait_for_cluster};
+use crate::start::join::{
+    ASK_AGAIN, cluster_of_majority, identify_others, known_already, wait_for_cluster,
+};
 use crate::start::restart::{MachineSlot, Opening};
 use crate::storage::data_dir::DataDir;
+use crate::storage::empty_dir::forget;
 use crate::storage::fs::FileSystem;
 use crate::storage::{Env, FileStorage, FileStorageOptions, IDENTITY, INCOMPLETE, StorageError};
 use crate::transport::{BindError, Connector};
@@ -30,8 +33,9 @@ pub enum Begin {
     /// Bootstrap: the first start of a node in a new cluster. The data directory must be empty or
     /// absent.
     ///
-    /// The node asks the other nodes whether they know it from an earlier start. If none of them
-    /// answers, the node trusts the caller that this is its first start.
+    /// The listed node with the lowest id draws the id of the cluster, and the others wait until they have learned
+    /// it. So a second cluster never passes for the first one. Each node asks the others whether they know it from
+    /// an earlier start. If none of them answers, the first node trusts the caller that the cluster is new.
     #[doc(alias = "bootstrap")]
     Anew,
     /// A restart. The data directory must hold the data of the node, which includes the id of its
@@ -49,7 +53,12 @@ pub enum Begin {
 impl Begin {
     /// Opens or creates the data directory of the node `options.node`.
     ///
-    /// A new cluster starts with the members in `cluster`. A joining node needs the id of the
+    /// A new cluster starts with the members in `cluster`. Its id is `options.cluster`, or else
+    /// [`Cluster::default_id`], because nodes without ports cannot agree on a random one. The same holds for a
+    /// transport without [`Connector::identify`]. So never repeat [`Begin::Anew`] after a lost disk: clients could
+    /// not tell the second cluster from the first.
+    ///
+    /// A joining node needs the id of the
     /// cluster. If `options.cluster` is `None`, the joining node asks the nodes in `cluster` for
     /// the id through `connector`, for up to ten seconds.
     ///
@@ -79,8 +88,8 @@ impl Begin {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, ServeError> {
-        let opening = Opening { env: Env::new(options, fs, runtime), cluster, others: connector };
-        self.open(&opening, &mut None).await
+        let env = Env::new(options, fs, runtime);
+        self.open(&Opening { env, cluster, others: connector, waits_for: None }, &mut None).await
     }
 
     pub(super) fn open<'a>(
@@ -97,6 +106,7 @@ impl Begin {
             FileStorage::check_new(&env).await?;
             let (id, members) = self.first_start(opening).await?;
             env.options.cluster = Some(id);
+            env.run(Job::OpenStorage, |env| forget(&*env.fs, &env.options.dir)).await?;
             Ok(FileStorage::create_as(&env, None, members).await?)
         })
     }
@@ -107,14 +117,10 @@ impl Begin {
         self,
         opening: &Opening<'_>,
     ) -> Result<(ClusterId, Configuration), ServeError> {
-        let Opening { ref env, cluster, others: connector } = *opening;
+        let Opening { ref env, cluster, others: connector, .. } = *opening;
         let FileStorageOptions { node: own, cluster: given, .. } = env.options;
         if self == Begin::Anew {
-            let id = given.unwrap_or(cluster.default_id());
-            return match known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await {
-                Some((by, incarnation)) => Err(ServeError::RanBefore { id: own, incarnation, by }),
-                None => Ok((id, cluster.configuration())),
-            };
+            return Ok((opening.new_cluster().await?, cluster.configuration()));
         }
         let id = match given {
             Some(id) => id,
@@ -143,12 +149,52 @@ impl Begin {
     }
 }
 
+impl Opening<'_> {
+    /// Returns the id of the cluster for [`Begin::Anew`].
+    async fn new_cluster(&self) -> Result<ClusterId, ServeError> {
+        let Opening { ref env, cluster, others, waits_for } = *self;
+        let FileStorageOptions { node: own, cluster: pinned, .. } = env.options;
+        let derived = pinned.unwrap_or(cluster.default_id());
+        loop {
+            let answers = identify_others(others, cluster, own, RAN_BEFORE_WAIT).await;
+            let mut ids = answers.iter().flatten().map(|it| it.cluster);
+            let found = ids.find(|id| pinned.map_or(id.is_of(cluster), |it| it == *id));
+            let id = found.unwrap_or(derived);
+            if answers.iter().any(Result::is_ok)
+                && let Some((by, incarnation)) =
+                    known_already(others, cluster, id, own, RAN_BEFORE_WAIT).await
+            {
+                return Err(ServeError::RanBefore { id: own, incarnation, by });
+            }
+            let Some(waits_for) = waits_for.filter(|_| found.is_none()) else { return Ok(id) };
+            match (cluster.addresses().next().filter(|(first, _)| *first != own), pinned) {
+                (Some((first, address)), _) => waits_for(match answers.first() {
+                    Some(Err(error)) => format!("node {first} to found the cluster ({error})"),
+                    Some(Ok(_)) | None => format!(
+                        "an operator: node {first} at {address} has founded its cluster in another way, or with \
+                         another list; use the same list, or join that cluster instead"
+                    ),
+                }),
+                (None, None) => return Ok(id.redrawn(env.runtime.random())),
+                (None, Some(_)) => {
+                    let problem = "a new cluster draws its own id; if the cluster is new, leave the id out; \
+                                   otherwise check the path and the mount of the data directory";
+                    return Err(ServeError::Unsupported {
+                        feature: "cluster id",
+                        problem: problem.to_owned(),
+                    });
+                }
+            }
+            env.runtime.sleep(ASK_AGAIN).await;
+        }
+    }
+}
+
 /// Returns the cluster id that a majority of the nodes in the list `cluster` report, so that the caller can
 /// refuse a data directory from a different cluster.
 ///
-/// `stored` is the cluster id in the directory. If it equals the id that is derived from `cluster`, the
-/// directory is the right one, and the result is `None` without asking any node. Otherwise either the members
-/// have changed since the first start, or this is the wrong directory.
+/// `stored` is the cluster id in the directory. If it is [`Cluster::default_id`], no other cluster can have been
+/// founded with this list in the same way, and the result is `None` without asking any node.
 pub(super) async fn cluster_of_others(
     own: NodeId,
     stored: ClusterId,

@@ -10,9 +10,9 @@ use futures::future::join_all;
 use raft_core::NodeId;
 
 use crate::error::{Cause, Reason};
-use crate::transport::Connector;
 use crate::transport::request::{identify, status_of};
-use crate::{Cluster, ClusterId, Incarnation, Runtime};
+use crate::transport::{Connector, IdentifyError};
+use crate::{Cluster, ClusterId, Identity, Incarnation, Runtime};
 
 /// How long a joining node waits for the other nodes to answer with the id of their cluster. This must allow
 /// for a slow DNS lookup: if the first name server does not answer, many systems ask the second one only after
@@ -20,7 +20,7 @@ use crate::{Cluster, ClusterId, Incarnation, Runtime};
 const CLUSTER_ID_WAIT: Duration = Duration::from_secs(10);
 
 /// The pause before a joining node asks the other nodes again.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// Why a joining node could not find out the id of its cluster. The node has not created a data
 /// directory.
@@ -115,6 +115,16 @@ pub(super) async fn wait_for_cluster(
     }
 }
 
+pub(super) async fn identify_others(
+    connector: &dyn Connector,
+    cluster: &Cluster,
+    own: NodeId,
+    patience: Duration,
+) -> Vec<Result<Identity, IdentifyError>> {
+    let others = cluster.addresses().filter(|(id, _)| *id != own);
+    join_all(others.map(|(_, address)| identify(connector, address, patience))).await
+}
+
 /// Returns the cluster id that more than half of the nodes in the list `cluster` report. The node `own` is
 /// not asked, but still counts as one of the listed nodes.
 pub(crate) async fn cluster_of_majority(
@@ -123,8 +133,7 @@ pub(crate) async fn cluster_of_majority(
     own: NodeId,
     patience: Duration,
 ) -> Option<ClusterId> {
-    let others = cluster.addresses().filter(|(id, _)| *id != own);
-    let answers = join_all(others.map(|(_, address)| identify(connector, address, patience))).await;
+    let answers = identify_others(connector, cluster, own, patience).await;
     let ids = || answers.iter().flatten().map(|identity| identity.cluster);
     // The total is the nodes that were asked, plus one for `own`.
     ids().find(|id| ids().filter(|other| other == id).count() * 2 > answers.len() + 1)
@@ -149,8 +158,8 @@ pub(crate) async fn known_already(
         }
         let status = status_of(connector, other, patience).await?;
         let member = status.configuration.member(own)?;
-        // `id` is usually derived from the list of nodes. But after an automatic founding or a recovery, the
-        // running cluster has a different id. So an answer with a different cluster id is accepted too,
+        // After an automatic founding or a recovery, the running cluster's id does not fit the list of nodes.
+        // So an answer with a different cluster id is accepted too,
         // provided that its configuration has `own` at the listed address.
         if identity.cluster != id && cluster.address(own) != Some(&member.address) {
             return None;
@@ -171,11 +180,10 @@ mod tests {
     use raft_core::{Configuration, Member};
 
     use super::*;
-    use crate::Identity;
     use crate::codec::protocol;
     use crate::testing::fakes::{Identifying, Inline};
     use crate::testing::status::new_status;
-    use crate::transport::{CallError, IdentifyError};
+    use crate::transport::CallError;
 
     /// The cluster ids of the nodes at `host:1`, `host:2` and so on. `None` is a node that does not
     /// answer. Node 2 knows node 3 as incarnation 7. The other nodes know no incarnation. In cluster

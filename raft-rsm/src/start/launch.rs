@@ -128,16 +128,20 @@ impl Start {
             (Some(Begin::Join), None) => ("join", "set the id of the cluster"),
             _ => return Ok(()),
         };
-        let sockets = &self.connections.sockets;
-        let (Some(factory), Some(address)) = (&sockets.own_transport, sockets.own_address()) else {
-            return Ok(());
-        };
-        let found = factory.connector(None).identify(&address, Duration::ZERO).await;
-        if found.is_err_and(|error| error.is_not_implemented()) {
+        if !self.can_identify().await {
             let problem = format!("implement `Connector::identify`, or {instead}");
             return Err(ServeError::Unsupported { feature, problem });
         }
         Ok(())
+    }
+
+    async fn can_identify(&self) -> bool {
+        let sockets = &self.connections.sockets;
+        let (Some(factory), Some(address)) = (&sockets.own_transport, sockets.own_address()) else {
+            return true;
+        };
+        let found = factory.connector(None).identify(&address, Duration::ZERO).await;
+        !found.is_err_and(|error| error.is_not_implemented())
     }
 
     async fn launch(
@@ -248,6 +252,8 @@ impl Start {
             env: Env { is_witness: self.options.witness, ..env },
             cluster: &automatic.cluster,
             others: &*self.connections.connector(None),
+            waits_for: (begin == Some(Begin::Anew) && self.can_identify().await)
+                .then_some(waits_for),
         };
         let machine = &mut *machine.lock().await;
         match (self.own_storage.clone(), begin) {

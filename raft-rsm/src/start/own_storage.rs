@@ -13,7 +13,7 @@ use crate::error::Cause;
 use crate::storage::advice::FIRST_START;
 use crate::storage::own::{Discard, Found, OwnStorage};
 use crate::storage::repair::Examined;
-use crate::storage::{Env, FileStorageOptions, StateFolder, StorageError, StorageFactory};
+use crate::storage::{Env, StateFolder, StorageError, StorageFactory};
 use crate::{Begin, Identity, ServeError};
 
 impl Opening<'_> {
@@ -26,12 +26,12 @@ impl Opening<'_> {
         machine: &mut MachineSlot,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<OwnStorage, ServeError> {
-        let FileStorageOptions { node, cluster: pinned, .. } = self.env.options;
+        let node = self.env.options.node;
         match Found::open(&self.env, factory, false).await? {
             Found::Data(storage) => self.restart(storage, machine).await,
             Found::Empty(dir) => {
                 let incarnation = dir.keep_incarnation().await?;
-                let chosen = automatic.choose_cluster(node, incarnation, pinned, waits_for);
+                let chosen = automatic.choose_cluster(&self.env, incarnation, waits_for);
                 let (cluster, members) = chosen.await?;
                 Ok(dir.create(Identity { cluster, node, incarnation }, members, true).await?)
             }

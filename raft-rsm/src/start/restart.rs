@@ -27,6 +27,8 @@ pub(super) struct Opening<'a> {
     pub(super) cluster: &'a Cluster,
     /// Reaches the listed nodes, whichever cluster they belong to.
     pub(super) others: &'a dyn Connector,
+    /// Gets the reason for each wait of [`crate::Begin::Anew`]. `None` if the node cannot learn a random cluster id.
+    pub(super) waits_for: Option<&'a (dyn Fn(String) + Sync)>,
 }
 
 /// The locked data of a node that has run before.
@@ -80,7 +82,7 @@ impl Opening<'_> {
         data: L,
         machine: &mut MachineSlot,
     ) -> Result<L::Storage, ServeError> {
-        let Opening { env, cluster, others } = self;
+        let Opening { env, cluster, others, .. } = self;
         let own = data.identity();
         witness::check_role(own.incarnation, env.is_witness)
             .map_err(|problem| StorageError::refused(&env.options.dir, problem))?;

@@ -32,9 +32,12 @@ impl Start {
         let check = move |env: &Env| Ok(service_name::check(&*env.fs, &env.options.dir, own));
         let Err(refusal) = env.run(Job::Baseline, check).await? else { return Ok(()) };
         let Ok(Some(identity)) = self.release(&env).await else { return Err(refusal) };
-        let founded = self.storage.cluster.unwrap_or(self.connections.sockets.cluster.default_id());
+        let is_of_list = identity.cluster.is_of(&self.connections.sockets.cluster);
         // With another list, `Anew` would have created another cluster, so it stays refused.
-        if self.begin != Some(Begin::Anew) || identity.cluster == founded {
+        if self.begin != Some(Begin::Anew)
+            || is_of_list
+            || self.storage.cluster == Some(identity.cluster)
+        {
             self.begin = self.begin.map(|_| Begin::Again);
         }
         Ok(())

@@ -142,7 +142,7 @@ pub(super) fn adopt_shapes(fs: &dyn FileSystem, dir: &Path) -> Result<(), Storag
 
 /// The baseline of a running node.
 pub(crate) struct BaselineFile {
-    fs: Arc<dyn FileSystem>,
+    pub(crate) fs: Arc<dyn FileSystem>,
     pub(crate) dir: PathBuf,
     /// The name of this program, if the directory lacks a name.
     unstored_name: OnceLock<&'static str>,

@@ -6,6 +6,8 @@
 //!              a recovery or a repair
 //! identity.tmp there while the identity is being written
 //! .incarnation before an automatic start has created the other files: see `empty_dir.rs`
+//! .init        the same: see `consent.rs`
+//! birth-time   shows whether the files are a copy: see `birth_time.rs`
 //! .database    empty; the node has had a database in `state`
 //! service      the name of the service: see `service_name.rs`
 //! lock         held by the process that uses it
@@ -150,7 +152,7 @@ impl DataDir {
     ) -> Result<DataDir, StorageError> {
         let lock = lock_new(fs, path, refuse_foreign)?;
         // An interrupted first start may have left files that this one keeps.
-        protect_node(fs, path, &OF_FILE_STORAGE);
+        protect_node(fs, path, &OF_FILE_STORAGE)?;
         DataDir::write_files(fs, path, &owner, fill)?;
         Ok(DataDir { path: path.to_owned(), owner, is_incomplete: false, _lock: lock })
     }
@@ -194,7 +196,7 @@ impl DataDir {
                 a new cluster, or run the recovery once more";
             return Err(StorageError::refused(path, problem));
         }
-        protect_node(&*env.fs, path, &OF_FILE_STORAGE);
+        protect_node(&*env.fs, path, &OF_FILE_STORAGE)?;
         Ok(dir)
     }
 
@@ -287,8 +289,8 @@ pub(crate) fn check_belongs(
     {
         let problem = format!(
             "it belongs to cluster {}, not to {cluster}; check the path, the members' addresses \
-                 and the pinned cluster id; if this directory is the right one, for example after \
-                 a restore or a recovery, pin its id if you pin one, and stop the other nodes and empty their \
+                 and the given cluster id; if this directory is the right one, for example after \
+                 a restore or a recovery, give its id if you give one, and stop the other nodes and empty their \
                  directories; otherwise empty this one",
             identity.cluster
         );

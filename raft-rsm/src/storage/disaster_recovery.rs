@@ -24,7 +24,7 @@ use super::log_state::LogState;
 use super::scan::Scan;
 use super::wal::{Replay, Wal};
 use super::{Env, FileStorageOptions, StateFolder, StorageError, snapshots};
-use crate::identity::{Cluster, ClusterId, Identity, Incarnation};
+use crate::identity::{Cluster, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking_with_cause};
 
 /// The locked data directory of a surviving node. Dropping this value leaves the data unchanged.
@@ -211,7 +211,7 @@ impl Recovery {
         self.scan.snapshot.as_ref().filter(|meta| !self.state.terms.contains(meta.last))
     }
 
-    /// Starts a new cluster with a random id. This node becomes the only voter, with a new
+    /// Starts a new cluster with a new id. This node becomes the only voter, with a new
     /// incarnation (a random number that identifies its data directory). All entries of the node
     /// count as committed.
     ///
@@ -266,7 +266,7 @@ impl Recovery {
         let last = self.last();
         let commit = self.commit();
         let identity = Identity {
-            cluster: ClusterId(self.runtime.random()),
+            cluster: self.identity().cluster.successor(self.runtime.random()),
             incarnation: Incarnation(self.runtime.random()),
             node,
         };

@@ -9,10 +9,11 @@
 use std::io;
 use std::path::Path;
 
-use raft_core::{Configuration, Incarnation, NodeId};
+use raft_core::{Configuration, Incarnation};
 
+use super::consent::INIT;
 use super::data_dir::{has_node_files, refuse_foreign, take_lock};
-use super::fs::{FileSystem, Lock, empty_if_missing, read_up_to};
+use super::fs::{FileSystem, Lock, empty_if_missing, read_up_to, write_atomically};
 use super::{Env, FileStorage, StorageError};
 use crate::runtime::Job;
 use crate::witness;
@@ -74,61 +75,40 @@ impl EmptyDir {
 pub(super) fn keep_incarnation(env: &Env) -> Result<Incarnation, StorageError> {
     let Env { fs, options, .. } = env;
     let path = options.dir.join(INCARNATION);
-    let kept = keep(&**fs, &path, options.node, env.new_incarnation());
-    let incarnation = kept.map_err(StorageError::io("write", &path))?;
-    fs.sync_dir(&options.dir).map_err(StorageError::io("sync", &options.dir))?;
-    Ok(incarnation)
-}
-
-/// Returns the incarnation in the file, or else the new random one, `drawn`. Makes the result durable.
-fn keep(
-    fs: &dyn FileSystem,
-    path: &Path,
-    node: NodeId,
-    drawn: Incarnation,
-) -> io::Result<Incarnation> {
-    let text_of = |incarnation: Incarnation| format!("{incarnation} {incarnation} {node}\n");
+    let drawn = env.new_incarnation();
+    let text_of = |it: Incarnation| format!("{it} {it} {}\n", options.node);
     let mut text = text_of(drawn).into_bytes();
-    let len = empty_if_missing(fs.open(path).and_then(|file| read_up_to(&*file, &mut text, 0)))?;
+    let read = fs.open(&path).and_then(|file| read_up_to(&*file, &mut text, 0));
+    let len = empty_if_missing(read).map_err(StorageError::io("read", &path))?;
     let digits = text.get(..16).and_then(|digits| str::from_utf8(digits).ok());
     let stored = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(Incarnation);
     let stored = stored.filter(|stored| text.get(..len) == Some(text_of(*stored).as_bytes()));
     // The operator may have corrected the node's role since.
-    let has_role = |it: &Incarnation| {
-        witness::is_witness_incarnation(*it) == witness::is_witness_incarnation(drawn)
-    };
+    let has_role = |it: &Incarnation| witness::is_witness_incarnation(*it) == env.is_witness;
     let incarnation = stored.filter(has_role).unwrap_or(drawn);
-    // Even a stored incarnation is written again, because the earlier process may have failed to sync it. The
-    // text goes into a new file that replaces the old one, because a power failure could tear an overwrite of
-    // the old file.
-    let temporary = path.with_extension("tmp");
-    let file = match fs.open(&temporary) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(&temporary)?,
-        opened => opened?,
-    };
-    file.write_at(text_of(incarnation).as_bytes(), 0)?;
-    file.sync()?;
-    fs.rename(&temporary, path).map(|()| incarnation)
+    // Even a stored incarnation is written again, because the earlier process may have failed to sync it.
+    write_atomically(&**fs, &options.dir, INCARNATION, text_of(incarnation).as_bytes())?;
+    Ok(incarnation)
 }
 
-/// Removes the hidden file once the directory has data. Suppose that the file stayed, and an operator
+/// Removes the hidden files once the directory has data. Suppose that they stayed, and an operator
 /// emptied the directory with `rm -r DIR/*`, which skips hidden files. The node would then return with its
 /// old incarnation, but without its votes.
-pub(super) fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
-    if !names.iter().any(|name| name == INCARNATION) {
-        return Ok(());
+pub(crate) fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
+    for name in names.iter().filter(|name| [INCARNATION, INIT].contains(&name.as_str())) {
+        let path = dir.join(name);
+        fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+        fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
     }
-    let path = dir.join(INCARNATION);
-    fs.remove(&path).map_err(StorageError::io("remove", &path))?;
-    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use raft_core::{EntryId, LogIndex, Member, Term};
+    use raft_core::{EntryId, LogIndex, Member, NodeId, Term};
 
     use super::*;
     use crate::runtime::ThreadRuntime;

@@ -12,11 +12,12 @@ pub(crate) mod unlinked;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, fs, io};
 
 use self::early_sync::EarlySync;
 use self::unlinked::Unlinked;
+use super::StorageError;
 use super::advice::{is_unsupported, lacks_descriptors, name_file_system};
 use crate::sync::lock;
 
@@ -135,6 +136,13 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns when a file was created, or `None` if that is not known. A node uses it to notice that its files are
+    /// a copy, so the time must survive a restart and a remount. Default: `None`.
+    fn birth_time(&self, path: &Path) -> Option<SystemTime> {
+        let _ = path;
+        None
+    }
+
     /// Returns the length of a file. An implementation for a real disk must not open the file, because
     /// closing a file releases the POSIX locks that a database in this process holds on that file.
     ///
@@ -231,6 +239,24 @@ pub(crate) fn create_anew(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dy
         }
         created => created,
     }
+}
+
+/// Durably creates or replaces a short file. A power failure could tear an overwrite, so the bytes go into a new file.
+pub(super) fn write_atomically(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    name: &str,
+    bytes: &[u8],
+) -> Result<(), StorageError> {
+    let path = dir.join(name);
+    let temporary = path.with_extension("tmp");
+    let written = create_anew(fs, &temporary).and_then(|file| {
+        file.write_at(bytes, 0)?;
+        file.sync()
+    });
+    let renamed = written.and_then(|()| fs.rename(&temporary, &path));
+    renamed.map_err(StorageError::io("write", &path))?;
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 
 /// Creates a file, or empties the file that a failed attempt has left.
@@ -348,6 +374,10 @@ impl FileSystem for StdFileSystem {
 
     fn make_private(&self, path: &Path) -> io::Result<bool> {
         modes::make_private(path)
+    }
+
+    fn birth_time(&self, path: &Path) -> Option<SystemTime> {
+        fs::metadata(path).ok()?.created().ok()
     }
 
     #[cfg(not(windows))]

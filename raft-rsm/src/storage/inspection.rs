@@ -229,6 +229,14 @@ impl Inspection {
         let Identity { node, incarnation, .. } = self.identity;
         self.configuration().is_some_and(|members| has_member(members, node, incarnation))
     }
+
+    /// Returns whether this node is the only voter in the latest configuration. No other node can then have committed
+    /// entries that this one lacks.
+    #[must_use]
+    pub fn is_sole_voter(&self) -> bool {
+        let votes_alone = |it: &Configuration| it.voters().len() == 1 && !it.is_joint();
+        self.configuration().is_some_and(|it| votes_alone(it) && it.is_voter(self.identity.node))
+    }
 }
 
 impl Original for Inspection {

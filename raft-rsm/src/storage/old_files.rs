@@ -11,19 +11,22 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::baseline::{self, BASELINE};
+use super::birth_time::BIRTH_TIME;
 use super::data_dir::{
     DAMAGED, GROUP_LABEL, IDENTITY, IDENTITY_TEMPORARY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER,
 };
 use super::fs::FileSystem;
+use super::fs::modes::OpenToAll;
 use super::service_name::{self, SERVICE};
-use super::{reserve, state_folder};
+use super::{StorageError, reserve, state_folder};
 
 /// How many files and subfolders a start examines below one folder. Without a limit, a host with 100,000 groups
 /// would need many seconds.
 const VISITS_MAX: usize = 10_000;
 
 /// The files and folders that a node may have with any storage.
-const OF_ANY_NODE: [&str; 7] = [
+const OF_ANY_NODE: [&str; 8] = [
+    BIRTH_TIME,
     LOCK,
     STATE,
     state_folder::USED,
@@ -45,15 +48,23 @@ pub(super) const OF_FILE_STORAGE: [&str; 8] = [
 ];
 
 /// Protects the data directory `dir` of a node, whose storage has the files and folders `of_storage`.
-pub(super) fn protect_node(fs: &dyn FileSystem, dir: &Path, of_storage: &[&str]) {
-    protect(fs, dir, &[of_storage, &OF_ANY_NODE].concat());
+pub(super) fn protect_node(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    of_storage: &[&str],
+) -> Result<(), StorageError> {
+    protect(fs, dir, &[of_storage, &OF_ANY_NODE].concat())
 }
 
 /// Makes `dir` private, and the files and folders `names` in it with their contents. A failure is only logged,
-/// because a healthy node may use files of another owner, or a file system without modes.
-pub(crate) fn protect(fs: &dyn FileSystem, dir: &Path, names: &[&str]) {
-    // The dot leads through a symbolic link. A mount point often belongs to root, so an error is no sign of trouble.
-    let _ = fs.make_private(&dir.join("."));
+/// because a healthy node may use files of another owner, or a file system without modes. Only a directory in which
+/// any user could replace the files is refused.
+pub(crate) fn protect(fs: &dyn FileSystem, dir: &Path, names: &[&str]) -> Result<(), StorageError> {
+    // The dot leads through a symbolic link. A mount point often belongs to root, so other errors are no sign of trouble.
+    if let Err(Ok(open)) = fs.make_private(&dir.join(".")).map_err(io::Error::downcast::<OpenToAll>)
+    {
+        return Err(StorageError::refused(dir, open.to_string()));
+    }
     let mut first_failure = None;
     for name in names {
         let path = dir.join(name);
@@ -71,6 +82,7 @@ pub(crate) fn protect(fs: &dyn FileSystem, dir: &Path, names: &[&str]) {
     if let Some((path, error)) = first_failure {
         tracing::warn!(path = %path.display(), %error, "cannot take the rights of other users from the node's files; let the node's user own them");
     }
+    Ok(())
 }
 
 /// Does nothing if `path` is a file.

@@ -32,7 +32,7 @@ pub(super) fn render(name: &str) -> String {
     format!("{name}\nchecksum {:08x}\n", crc32fast::hash(format!("{name}\n").as_bytes()))
 }
 
-fn parse(bytes: &[u8]) -> Option<String> {
+pub(super) fn parse(bytes: &[u8]) -> Option<String> {
     let text = str::from_utf8(bytes).ok()?;
     let (name, _) = text.rsplit_once("\nchecksum ")?;
     (render(name) == text).then(|| name.to_owned())

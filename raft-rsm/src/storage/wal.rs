@@ -178,13 +178,16 @@ impl Wal {
         let reader =
             Arc::new(LogReader::new(Arc::clone(&fs), dir.clone(), owner.clone(), &mut replay));
         let marker = replay.last_marker();
-        let Replay { numbers, state, tail, damage, marker: found, .. } = replay;
+        let Replay { mut numbers, first, state, tail, damage, marker: found, .. } = replay;
         let (None, Some(state), Some(mut tail), Some(marker)) = (&damage, state, tail, marker)
         else {
             let overflow = || StorageError::damaged(&dir, 0, "it has too many records");
             return Err(damage.unwrap_or_else(overflow));
         };
         remove_unfinished(fs.as_ref(), &dir)?;
+        for leftover in numbers.extract_if(.., |number| *number < first) {
+            segment::remove(fs.as_ref(), &dir, leftover)?;
+        }
         let last_was_synced = found.is_some_and(|found| found.sequence == marker.sequence);
         let allocated = tail.settle(&*fs, last_was_synced)?;
         let writer = Writer {

@@ -348,6 +348,28 @@ fn compaction_removes_only_earlier_segments() {
     assert_eq!(load(&reopen(&disk).unwrap()).start, meta(500));
 }
 
+/// An operator copies a directory twice, and the node compacts its log in between.
+#[test]
+fn leftover_segments_are_no_damage() {
+    use raft_rsm::storage::fs::FileSystem;
+
+    let options = FileStorageOptions { segment_bytes: 1000, ..without_preallocation() };
+    let (disk, storage) = log(&options, 100);
+    let dir = options.dir.join("log");
+    let old = [1, 2, 4].map(|number| (segment(number), disk.contents(&segment(number))));
+    take_snapshot(&storage, 60, b"image").unwrap();
+    block_on(storage.write(Write { compact: Some(meta(60)), ..write_of(Vec::new()) })).unwrap();
+    drop(storage);
+    let current = disk.state_of_dir(&dir);
+    for (path, bytes) in old {
+        // The first pass has met the last of these files while it was being written.
+        let len = if path == segment(4) { bytes.len() - 30 } else { bytes.len() };
+        disk.life().create(&path).unwrap().write_at(&bytes[..len], 0).unwrap();
+    }
+    assert_eq!(last(&reopen(&disk).unwrap()), 100);
+    assert_eq!(disk.state_of_dir(&dir), current);
+}
+
 /// tikv #19593: the files of the log grew and never shrank.
 #[test]
 fn disk_holds_at_most_two_extra_segments() {

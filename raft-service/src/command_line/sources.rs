@@ -24,7 +24,8 @@ const CONFIG_VARIABLE: &str = "RAFT_CONFIG";
 pub(super) const COMMON: [&str; 5] = ["cluster", "cluster-id", "tls", "insecure", "timeout"];
 
 /// Pairs of a command and an option, where the option means the same as it does in the command `node`.
-const AS_IN_NODE: [(&str, &str); 6] = [
+const AS_IN_NODE: [(&str, &str); 7] = [
+    ("init", "data"),
     ("leave", "id"),
     ("leave", "advertise"),
     ("leave", "listen"),

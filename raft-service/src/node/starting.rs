@@ -13,13 +13,11 @@ use raft_rsm::{Begin, Cause, Cluster, ClusterId, NodeId, Raft, ServeOptions, wit
 #[command(about = None)]
 pub(crate) struct StartArgs {
     /// Use the same command for every start: restart with the data in --data, create a new cluster
-    /// once all nodes of --cluster answer that they have no data, or rejoin the cluster after the
+    /// once all nodes of --cluster have no data and you have run `init` for one, or rejoin the cluster after the
     /// loss of the disk. The directory must exist
     #[arg(long, conflicts_with = "init")]
     pub(crate) auto: bool,
-    /// Take part only in this cluster, and never create a new one. The log of a node shows the id.
-    /// Set it once the cluster exists, so that the nodes do not create an empty cluster after the
-    /// loss of all disks
+    /// Take part only in this cluster, and never create a new one. The log of a node shows the id
     #[arg(long, value_name = "HEX", conflicts_with = "init")]
     pub(crate) cluster_id: Option<ClusterId>,
     /// Wait for answers from all other members before this node votes. Use this if the directory may

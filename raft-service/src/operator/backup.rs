@@ -41,11 +41,11 @@ const SNAPSHOT_WAIT: Duration = Duration::from_mins(10);
 #[command(after_help = named("\
 Without --data, the command copies the data of the leader over the network, which needs the role operator. With --data, \
 it reads the directory of a node on this machine, which may be running or stopped. The backup has all entries that were on the node's disk when the command \
-began. A running node with a database is asked for a snapshot, which needs the role operator too. The command first asks the members for their state. If they have committed entries that the backup lacks, the exit code is 1, and \
+began. A running node with a database is asked for a snapshot, which needs the role operator too. The command first asks the members for their state. If they have committed entries that the backup lacks, or no leader answers, the exit code is 1, and \
 the files are kept. A node that runs gets time to catch up. `{program} restore` starts a new cluster \
 from the backup. The directory of a host can be read only while the host is stopped; its groups get one folder each in --to.
 
-Exit code 0 means that --to holds a complete backup: the command has read its copy back, and verified the checksums. For an \
+Exit code 0 means that --to holds a complete and current backup: the command has read its copy back, and verified the checksums. For an \
 object store, it has verified the copy before the upload, and the store lists every file with the right size. With --plain, \
 the file was converted from such a verified copy. Of two backups to one directory or URL, at most one succeeds.
 
@@ -326,7 +326,10 @@ pub(crate) async fn download(
 
 /// The commands judge the age of a backup themselves, after they have stored it.
 pub(crate) fn even_if_outdated(error: BackupError) -> Result<Inspection, BackupError> {
-    if let BackupError::Outdated { backup, .. } = error { Ok(*backup) } else { Err(error) }
+    let (BackupError::Outdated { backup, .. } | BackupError::Unconfirmed(backup)) = error else {
+        return Err(error);
+    };
+    Ok(*backup)
 }
 
 /// If `place` is a URL, returns its object store and a private temporary directory. The backup is
@@ -358,13 +361,15 @@ async fn from_directory(
     mut back_up: impl FnMut(&Path, &Path) -> Result<Inspection, StorageError>,
 ) -> Result<(Inspection, Answers), Failure> {
     let source = Inspection::of(data).map_err(Failure::caused)?;
+    let is_of_backup = source.has_file_list;
     // If the directory has no configuration, or the command knows no addresses, no node can be asked.
     let members = || source.configuration().and_then(addresses).map(Addresses::from);
     let Some(cluster) = source.configuration().and(args.cluster.clone()).or_else(members) else {
-        return Ok((back_up(data, dir).map_err(Failure::caused)?, Answers::default()));
+        let answers = Answers { is_of_backup, ..Answers::default() };
+        return Ok((back_up(data, dir).map_err(Failure::caused)?, answers));
     };
     let client = for_each_node(args.trust.options(cluster)?, args.timeout).connect();
-    let answers = ask_the_cluster(&client, &source).await;
+    let answers = Answers { is_of_backup, ..ask_the_cluster(&client, &source).await };
     let raft_rsm::Identity { node, incarnation, .. } = source.identity;
     answers.await_source(&client, |it| it.incarnation == incarnation).await;
     let mut copy = back_up(data, dir);
@@ -402,7 +407,7 @@ async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
     };
     let tls_refusal = tls_refusals(&answers).pop();
     let statuses = answers.into_values().flatten().filter(is_related).collect();
-    Answers { statuses, tls_refusal, is_of_backup: source.has_file_list }
+    Answers { statuses, tls_refusal, is_of_backup: false }
 }
 
 fn remarks(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> Remarks {
@@ -435,13 +440,12 @@ fn remarks(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> R
         let lack = Reached::by_node(ahead).lack(last, &format!("node {}", ahead.id));
         return Remarks { warnings, outdated: lack.map(|lack| format!("{lack}; {remedy}")) };
     }
-    if let (None, Some(refusal)) = (leader, refusal) {
-        warnings.push(format!("cannot check whether the backup is current: {refusal}"));
-    } else if leader.is_none() {
-        warnings.push(format!(
+    let doubt = match refusal {
+        Some(refusal) => format!("cannot check whether the backup is current: {refusal}"),
+        None => format!(
             "the backup may be outdated: no leader of its cluster answers, so node {node} may be stopped or cut off; \
              if the cluster runs, check --cluster and --tls, or back up the leader"
-        ));
-    }
-    Remarks { warnings, outdated: None }
+        ),
+    };
+    Remarks { warnings, outdated: (leader.is_none() && !copy.is_sole_voter()).then_some(doubt) }
 }

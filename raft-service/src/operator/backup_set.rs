@@ -113,16 +113,15 @@ impl BackupSet {
         self.dir.join(id.to_string())
     }
 
-    /// Returns whether the directory already has an intact backup of this group, from an earlier run that
-    /// was interrupted. This function blocks.
-    pub(crate) fn has(&self, cluster: ClusterId, id: GroupId) -> bool {
+    /// Returns the intact backup of this group that an interrupted run has left. This function blocks.
+    pub(crate) fn copy_of(&self, cluster: ClusterId, id: GroupId) -> Option<Inspection> {
         let found = Inspection::of(&self.folder(id)).ok().filter(|it| it.damage.is_none());
-        found.and_then(|it| it.group).is_some_and(|it| it.cluster == cluster && it.id == id)
+        found.filter(|it| it.group.as_ref().is_some_and(|it| it.cluster == cluster && it.id == id))
     }
 
     /// Deletes the copies of `groups` that this run or an interrupted one has made.
     pub(crate) fn discard(&self, cluster: ClusterId, groups: &[GroupId]) -> Result<(), Failure> {
-        let mut copies = groups.iter().copied().filter(|id| self.has(cluster, *id));
+        let mut copies = groups.iter().copied().filter(|id| self.copy_of(cluster, *id).is_some());
         copies
             .try_for_each(|id| std::fs::remove_dir_all(self.folder(id)))
             .map_err(|error| self.failed(&error))

@@ -1,12 +1,12 @@
 //! Decides whether a backup is current: it must have the entries that were committed when the command began.
 //!
-//! An outdated backup fails the command, because a script would otherwise go on, and delete better backups. The
+//! A backup that no leader confirms fails the command, because a script would otherwise go on, and delete better backups. The
 //! files stay, because they may be all that is left. A follower always lags a little, so the command first waits
 //! for a source that runs.
 
 use std::time::{Duration, Instant};
 
-use raft_rsm::host::GroupStatus;
+use raft_rsm::host::{GroupId, GroupStatus};
 use raft_rsm::raft_core::{EntryId, Term};
 use raft_rsm::{LogIndex, NodeId, Status};
 use serde_json::{Value, json};
@@ -84,11 +84,15 @@ impl Reached {
     }
 }
 
+pub(crate) fn no_leader(group: GroupId) -> String {
+    format!("the backup may be outdated, because no leader of group {group} answers")
+}
+
 /// The warnings and the error about a complete backup.
 #[derive(Default)]
 pub(crate) struct Remarks {
     pub(crate) warnings: Vec<String>,
-    /// Why the backup is known to be outdated, and what to do.
+    /// Why the backup is outdated or may be, and what to do.
     pub(crate) outdated: Option<String>,
 }
 

@@ -122,6 +122,8 @@ pub(super) async fn restore(
         true => Some(import(&from, &data, plain).await?),
         false => None,
     };
+    // A new directory gets the owner of the folder in which it is created.
+    let existing = data.ancestors().find(|it| it.exists()).unwrap_or(Path::new(""));
     // Mark the data directory as incomplete first, so that no node can start on it during the download and
     // the check, which can take long.
     let restore = Restore::begin(&data).map_err(Failure::caused)?;
@@ -147,6 +149,7 @@ pub(super) async fn restore(
     };
     let recovered = recovery.begin_cluster_as(node, &members).await;
     let recovered = recovered.map_err(Failure::caused)?;
+    hand_over(&data, existing)?;
     read_back(&data, &recovered, &members)?;
     if let Some(until) = until {
         let first = backup.snapshot.as_ref().map_or(LogIndex(1), |file| file.last.index);
@@ -281,8 +284,21 @@ pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
         confirm()?;
     }
     let recovered = recovery.begin_cluster(&members).await.map_err(Failure::caused)?;
+    hand_over(&data, &data)?;
     read_back(&data, &recovered, &members)?;
     print(&recovered, json)
+}
+
+#[cfg_attr(
+    not(unix),
+    expect(unused_variables, reason = "a file inherits the rights of its folder")
+)]
+fn hand_over(data: &Path, existing: &Path) -> Result<(), Failure> {
+    #[cfg(unix)]
+    super::ownership::hand_over(data, existing).map_err(|error| {
+        Failure::caused(error).after("the files were written, but belong to root; use `chown -R`")
+    })?;
+    Ok(())
 }
 
 /// Checks that `data` is intact, and that its node is the only voter of the new cluster.

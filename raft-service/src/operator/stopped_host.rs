@@ -1,11 +1,10 @@
 //! The commands `inspect` and `backup` for the directory of a host that does not run.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
 use raft_dashboard::hosts::counted;
 use raft_rsm::host::{GroupId, GroupLabel, GroupStatus, HostDirectory, HostOptions, StoredReplica};
 use raft_rsm::raft_core::{Configuration, EntryId};
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::backup::{BackupArgs, NOT_VERIFIED, bucket_at, conclude, staging_beside};
 use super::backup_set::BackupSet;
-use super::currency::{Reached, Remarks};
+use super::currency::{Reached, Remarks, no_leader};
 use super::entries::{Lines, print_entries};
 use super::group_list::GroupList;
 use super::inspect::{log_json, log_range, members, print_groups};
@@ -189,13 +188,15 @@ pub(super) async fn backup(host: &HostDirectory, args: &BackupArgs) -> Result<()
 struct Copied {
     last: EntryId,
     members: Configuration,
+    is_sole_voter: bool,
 }
 
 type Copies = BTreeMap<GroupId, Copied>;
 
 impl Copied {
     fn of(copy: &Inspection) -> Copied {
-        Copied { last: copy.last(), members: copy.configuration().cloned().unwrap_or_default() }
+        let members = copy.configuration().cloned().unwrap_or_default();
+        Copied { last: copy.last(), members, is_sole_voter: copy.is_sole_voter() }
     }
 
     /// Another cluster may listen at the same addresses, but it shares no incarnation.
@@ -206,31 +207,33 @@ impl Copied {
     }
 }
 
-/// Asks the other hosts, and describes the first backup whose group has gone on without this host.
+/// Asks the other hosts. Describes the first backup whose group has gone on without this host, or has no leader that
+/// could tell.
 async fn find_outdated(copies: &Copies, args: &BackupArgs) -> Result<Option<String>, Failure> {
     let members = copies.values().flat_map(|it| it.members.members());
     let addresses = BTreeMap::from_iter(members.map(|it| (it.id, &it.address)));
-    let Some(options) = args.connect_options(Cluster::new(addresses).ok().map(Into::into))? else {
-        return Ok(None);
-    };
-    let client = &options.connect_hosts();
-    let ask = async |host| {
-        let mut found = None;
-        let compare = |status: GroupStatus| {
-            let copy =
-                copies.get(&status.id).filter(|it| found.is_none() && it.is_related(&status));
-            let who = || format!("group {} on host {host}", status.id);
-            if let Some(copy) = copy {
-                found = Reached::by_replica(&status).lack(copy.last, &who());
-            }
-        };
-        // A host that does not answer is no evidence.
-        let _ = client.visit_groups(host, false, compare).await;
-        found
-    };
-    let running = client.discover().await.into_iter().filter(|(_, it)| it.is_ok());
-    let found = join_all(running.map(|(host, _)| ask(host))).await.into_iter().flatten().next();
-    Ok(found.map(|lack| format!("{lack}; use `group backup` instead")))
+    let mut doubtful = BTreeSet::from_iter(copies.keys().filter(|id| !copies[id].is_sole_voter));
+    let mut lack = None;
+    if let Some(options) = args.connect_options(Cluster::new(addresses).ok().map(Into::into))? {
+        let client = options.connect_hosts();
+        for (host, _) in client.discover().await.into_iter().filter(|(_, it)| it.is_ok()) {
+            let compare = |status: GroupStatus| {
+                let Some(copy) = copies.get(&status.id).filter(|it| it.is_related(&status)) else {
+                    return;
+                };
+                let who = format!("group {} on host {host}", status.id);
+                lack = lack.take().or_else(|| Reached::by_replica(&status).lack(copy.last, &who));
+                if status.leader == Some(host) {
+                    doubtful.remove(&status.id);
+                }
+            };
+            // A host that does not answer confirms nothing.
+            let _ = client.visit_groups(host, false, compare).await;
+        }
+    }
+    Ok(lack
+        .map(|it| format!("{it}; use `group backup` instead"))
+        .or(doubtful.first().map(|id| no_leader(**id))))
 }
 
 /// Backs up several groups. If one group fails, continues with the rest, because this directory might hold
@@ -248,11 +251,8 @@ async fn back_up_several(
     let mut reported_at = Instant::now();
     for label in labels {
         let folder = set.folder(label.id);
-        let copied = match set.has(label.cluster, label.id) {
-            true => Inspection::of(&folder),
-            false => host.back_up(label, &folder, staging.path()),
-        };
-        match copied {
+        let earlier = set.copy_of(label.cluster, label.id);
+        match earlier.map_or_else(|| host.back_up(label, &folder, staging.path()), Ok) {
             Ok(copy) => _ = done.insert(label.id, Copied::of(&copy)),
             Err(error) => tell(&format!("warning: group {}: {}", label.id, with_causes(&error))),
         }

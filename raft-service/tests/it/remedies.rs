@@ -92,7 +92,7 @@ fn node_with_its_data_returns() {
     let port = TcpListener::bind(site.address(3)).unwrap();
     third_refuses(&site, "", site.address(3));
     drop(port);
-    third_refuses(&site, "--cluster-id 0123456789abcdef", "the pinned cluster id");
+    third_refuses(&site, "--cluster-id 0123456789abcdef", "the given cluster id");
     site.rename("node3/identity", "identity");
     third_refuses(&site, "--auto", "put it back");
     site.rename("identity", "node3/identity");

@@ -24,7 +24,7 @@ const MEMBER_BYTES: usize = 32;
 const PACKET_BYTES: usize = 256;
 
 /// The limits of a run.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Budgets {
     /// The greatest length of a packet, in bytes. If a single command exceeds this limit, a packet with this
     /// command or with its answer is allowed to exceed it too.
@@ -44,7 +44,7 @@ pub(crate) struct Budgets {
 }
 
 /// Checks the limits of [`Budgets`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct BudgetsChecker {
     budgets: Budgets,
     /// The greatest [`Options::snapshot_log_ratio`] of the nodes.
@@ -95,15 +95,8 @@ impl BudgetsChecker {
     /// Creates a checker of these limits, for nodes with the default [`Options::snapshot_log_ratio`].
     #[must_use]
     pub(crate) fn new(budgets: Budgets) -> BudgetsChecker {
-        BudgetsChecker {
-            budgets,
-            snapshot_log_ratio: Options::new(NodeId(1)).snapshot_log_ratio,
-            heartbeats: BTreeMap::new(),
-            causes: Causes::default(),
-            longest: Longest::default(),
-            appended: BTreeMap::new(),
-            is_healed: false,
-        }
+        let snapshot_log_ratio = Options::new(NodeId(1)).snapshot_log_ratio;
+        BudgetsChecker { budgets, snapshot_log_ratio, ..BudgetsChecker::default() }
     }
 
     /// The size of an entry with the longest command or configuration, in bytes.

@@ -19,7 +19,7 @@ use crate::event::Event;
 pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Checks how long clients wait, and how long the cluster has no leader.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Liveness {
     operation_max: Duration,
     /// The operation that each client waits for, with its start time.
@@ -42,16 +42,7 @@ impl Liveness {
     /// Creates a checker that allows each operation at most `operation_max`.
     #[must_use]
     pub(crate) fn new(operation_max: Duration) -> Liveness {
-        Liveness {
-            operation_max,
-            waiting: BTreeMap::new(),
-            since: BTreeSet::new(),
-            healed_at: None,
-            healed_commit: LogIndex::ZERO,
-            catching_up_at: None,
-            led_since: false,
-            slow_catch_up: SlowCatchUp::default(),
-        }
+        Liveness { operation_max, ..Liveness::default() }
     }
 
     fn ended(&mut self, client: u64, answered: bool, outcome: &str) -> Result<(), String> {

@@ -6,7 +6,7 @@
 //! had corrected it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,6 +22,7 @@ use super::foreign::OTHER_CLUSTER;
 use super::founding::{HOST, node_at};
 use super::ports::{LATENCY, unreachable};
 use super::start::CLUSTER;
+use crate::sync::lock;
 
 /// The longest time that a client waits for the remaining nodes to answer before it chooses a cluster.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -102,7 +103,7 @@ impl Comparing {
         let began_at = self.cluster.now();
         let foreign = cluster.other_cluster_at(node);
         {
-            let polls = &mut self.choice().polls;
+            let polls = &mut lock(&self.choice).polls;
             polls.retain(|at, poll| *at + poll.wait + LATENCY >= began_at);
             let poll = polls.entry(began_at).or_default();
             poll.wait = poll.wait.max(wait);
@@ -117,15 +118,11 @@ impl Comparing {
         }
         let answer = select(self.asker.status(node).boxed(), cluster.sleep(wait)).await;
         let is_answered = matches!(answer, Either::Left((Ok(_), _)));
-        if let Some(poll) = self.choice().polls.get_mut(&began_at) {
+        if let Some(poll) = lock(&self.choice).polls.get_mut(&began_at) {
             poll.open -= 1;
             poll.is_answered = poll.is_answered || is_answered;
         }
         is_answered.then_some(CLUSTER)
-    }
-
-    fn choice(&self) -> MutexGuard<'_, Choice> {
-        self.choice.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn report(&self, what: &str) {
@@ -141,7 +138,7 @@ impl Connector for Comparing {
         }
         let is_status = raft_rsm::wire::read_request(&request)
             .is_none_or(|request| matches!(request, raft_rsm::wire::Request::Status));
-        if !is_status && !self.choice().has_chosen {
+        if !is_status && !lock(&self.choice).has_chosen {
             self.report("sends a request to a node of another cluster");
         }
         self.cluster.sleep(LATENCY).await;
@@ -167,7 +164,7 @@ impl Connector for Comparing {
     fn stay_in(&self, cluster: ClusterId) {
         let arrivals = self.cluster.ports().arrivals;
         let now = self.cluster.now();
-        let mut choice = self.choice();
+        let mut choice = lock(&self.choice);
         choice.has_chosen = true;
         choice.holds_for = arrivals.filter(|_| cluster == CLUSTER);
         let is_misled = choice.polls.iter().any(|(at, poll)| poll.is_misleading(now - *at));
@@ -178,7 +175,7 @@ impl Connector for Comparing {
 
     fn cluster_id(&self) -> Option<ClusterId> {
         let arrivals = self.cluster.ports().arrivals;
-        (self.choice().holds_for == arrivals).then_some(CLUSTER)
+        (lock(&self.choice).holds_for == arrivals).then_some(CLUSTER)
     }
 
     async fn identify(&self, address: &str, wait: Duration) -> Result<Identity, IdentifyError> {

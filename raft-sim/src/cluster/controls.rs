@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use raft_rsm::NodeId;
 
 use super::AnyCluster;
+use crate::event::Event;
 use crate::executor::ProcessId;
 
 impl AnyCluster {
@@ -23,6 +24,12 @@ impl AnyCluster {
         if let Some(node) = self.nodes().get(&id) {
             *node.applier_stalls_until.lock().unwrap_or_else(PoisonError::into_inner) = until;
         }
+    }
+
+    /// Reports a fault without a duration.
+    pub(crate) fn emit_fault(&self, kind: &'static str, what: String) {
+        self.emit(Event::Fault { kind, what });
+        self.emit(Event::FaultEnded { kind });
     }
 
     /// Makes the run fail at its end. Only the first problem is kept.

@@ -15,7 +15,6 @@ use raft_rsm::{NodeId, Options, StateMachine};
 use super::AnyCluster;
 use super::start::DATA;
 use crate::disk::Disk;
-use crate::event::Event;
 use crate::model::machine::create;
 use crate::observed::{
     Database, FOLDER_FILE, Features, Folder, LateFile, ObservedMachine, Observer, RowLayout,
@@ -189,8 +188,7 @@ impl AnyCluster {
             Some(_) => format!("node {id} returns from a program with a database"),
             None => format!("node {id}"),
         };
-        self.emit(Event::Fault { kind: WITHOUT, what });
-        self.emit(Event::FaultEnded { kind: WITHOUT });
+        self.emit_fault(WITHOUT, what);
         Ok((machine, inner, Some(file)))
     }
 }

@@ -30,8 +30,7 @@ pub(crate) enum FirstStart {
     /// The program calls `FileStorage::create`, and then restarts the node on that directory.
     #[default]
     Prepared,
-    /// With `Begin::Anew` or `Begin::Join`. Without `has_id`, the founders derive the id of their cluster
-    /// from the list of members.
+    /// With `Begin::Anew` or `Begin::Join`. With `has_id`, the founders are pinned once the id is known.
     Explicit { has_id: bool },
     /// With `ServeOptions::auto`.
     Automatic,
@@ -40,6 +39,8 @@ pub(crate) enum FirstStart {
 #[derive(Default)]
 pub(super) struct Foundings {
     first_start: FirstStart,
+    /// The id that the first node or a recovery has drawn.
+    id: Option<ClusterId>,
     /// The cluster of each data directory that a node has opened.
     clusters: BTreeMap<Incarnation, ClusterId>,
     /// The address that each node had in the configuration when it lost its disk.
@@ -60,13 +61,23 @@ impl AnyCluster {
         self.first_start() == FirstStart::Automatic
     }
 
-    /// Returns the id of the cluster, or `None` if its nodes draw the id.
+    /// Returns the id of the cluster. An automatic founder may lose its disk, and found again, so that id is unknown.
     pub(super) fn cluster_id(&self) -> Option<ClusterId> {
-        match self.first_start() {
-            FirstStart::Prepared | FirstStart::Explicit { has_id: true } => Some(CLUSTER),
-            FirstStart::Explicit { has_id: false } => Some(list_of(&self.listed()).default_id()),
+        let Foundings { first_start, id, .. } = *self.foundings();
+        match first_start {
+            FirstStart::Prepared => id.or(Some(CLUSTER)),
+            FirstStart::Explicit { .. } => id,
             FirstStart::Automatic => None,
         }
+    }
+
+    pub(crate) fn set_cluster_id(&self, id: ClusterId) {
+        self.foundings().id = Some(id);
+    }
+
+    /// Returns whether a node has data, or has had it when its volume went missing.
+    pub(super) fn is_founded(&self) -> bool {
+        self.nodes().values().any(|node| node.incarnation.is_some())
     }
 
     /// Returns the configuration with which the cluster is founded, unless that happens automatically. It has
@@ -121,6 +132,7 @@ impl AnyCluster {
         let others: Vec<_> =
             self.nodes().iter().filter_map(|(id, node)| Some((*id, node.incarnation?))).collect();
         let expected = self.cluster_id().unwrap_or(own.cluster);
+        self.set_cluster_id(expected);
         let clusters = &mut self.foundings().clusters;
         clusters.insert(own.incarnation, own.cluster);
         let is_right = own.cluster == expected && own.cluster != OTHER_CLUSTER;

@@ -1,6 +1,6 @@
 //! Tasks that the service runs beside the replica, in the process of each node.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use raft_rsm::Consistency;
@@ -9,6 +9,7 @@ use raft_rsm::raft_core::NodeId;
 use super::{AnyCluster, AnyReplica};
 use crate::event::{Event, OWN_PROCESS, RequestKind};
 use crate::names::SERVICE_TASK;
+use crate::sync::lock;
 
 pub(super) type NodeTask =
     Arc<dyn Fn(NodeId, Arc<AnyReplica>) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -16,12 +17,12 @@ pub(super) type NodeTask =
 impl AnyCluster {
     pub(crate) fn spawn_on_each_node(&self, task: NodeTask) {
         self.running().into_iter().for_each(|id| self.spawn_on(id, &task));
-        self.node_tasks().push(task);
+        lock(&self.shared.node_tasks).push(task);
     }
 
     /// Starts the tasks of a node that has just become ready.
     pub(super) fn start_node_tasks(&self, id: NodeId) {
-        let tasks = self.node_tasks().clone();
+        let tasks = lock(&self.shared.node_tasks).clone();
         tasks.iter().for_each(|task| self.spawn_on(id, task));
     }
 
@@ -38,16 +39,12 @@ impl AnyCluster {
     /// Drops the registered tasks. A task can hold a clone of the cluster, and this reference cycle would
     /// keep the cluster from being freed.
     pub(crate) fn forget_node_tasks(&self) {
-        self.node_tasks().clear();
+        lock(&self.shared.node_tasks).clear();
     }
 
     fn spawn_on(&self, id: NodeId, task: &NodeTask) {
         if let Some((process, replica)) = self.process(id).zip(self.replica(id)) {
             self.executor().spawn(process, SERVICE_TASK, task(id, replica));
         }
-    }
-
-    fn node_tasks(&self) -> MutexGuard<'_, Vec<NodeTask>> {
-        self.shared.node_tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

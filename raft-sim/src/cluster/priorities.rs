@@ -1,14 +1,13 @@
 //! Draws the priorities of the nodes, and checks that the leadership settles on a preferred voter
 //! after the faults.
 
-use std::sync::{MutexGuard, PoisonError};
-
 use raft_rsm::Status;
 use raft_rsm::raft_core::{Member, NodeId};
 
 use super::AnyCluster;
 use crate::event::{Event, TransferReason};
 use crate::report::{HAND_OVER, WITNESS_HAND_OVER};
+use crate::sync::lock;
 
 /// The share of the runs with priorities.
 const SHARE: f64 = 0.25;
@@ -38,12 +37,15 @@ impl AnyCluster {
     /// In some runs, lets the nodes draw priorities at their starts, unless the plan already sets priorities.
     pub(crate) fn draw_priorities(&self) {
         let are_drawn = self.shared.random.fork("priorities").chance(SHARE);
-        self.priorities().are_drawn = are_drawn && !self.has_priorities();
+        lock(&self.shared.priorities).are_drawn = are_drawn && !self.has_priorities();
     }
 
     /// Sets the priority of a node that is about to start.
     pub(super) fn draw_priority(&self, id: NodeId) {
-        if self.priorities().are_drawn && self.life(id).is_none() && !self.is_witness(id) {
+        if lock(&self.shared.priorities).are_drawn
+            && self.life(id).is_none()
+            && !self.is_witness(id)
+        {
             let mut random = self.random_of(id, "priority");
             if self.lives(id) == 0 || random.chance(CHANGE_CHANCE) {
                 let priority = *random.choose(&[0, 0, 1, u32::MAX]);
@@ -56,18 +58,13 @@ impl AnyCluster {
     /// counts as a hand-over by priority if the operator did not ask for it, and the target has a higher
     /// priority than the leader.
     pub(super) fn emit_transfer(&self, leader: &Status, to: NodeId, was_asked: bool) {
-        self.priorities().transfers += 1;
+        lock(&self.shared.priorities).transfers += 1;
         let node = leader.id;
         let priority = self.nodes().get(&to).map_or(0, |target| target.setup.options.priority);
         if leader.is_witness() {
-            self.emit(Event::Fault {
-                kind: WITNESS_HAND_OVER,
-                what: format!("node {node} to node {to}"),
-            });
-            self.emit(Event::FaultEnded { kind: WITNESS_HAND_OVER });
+            self.emit_fault(WITNESS_HAND_OVER, format!("node {node} to node {to}"));
         } else if !was_asked && priority > leader.priority {
-            self.emit(Event::Fault { kind: HAND_OVER, what: format!("node {node} to node {to}") });
-            self.emit(Event::FaultEnded { kind: HAND_OVER });
+            self.emit_fault(HAND_OVER, format!("node {node} to node {to}"));
         } else {
             let why = if was_asked { TransferReason::Asked } else { TransferReason::SickDisk };
             self.emit(Event::HandingOver { node, to, why });
@@ -77,7 +74,7 @@ impl AnyCluster {
     /// Waits until a voter with the highest priority is the leader and keeps that role. Call it after all
     /// faults have ended. The priorities no longer change from then on.
     pub(crate) async fn settle_leadership(&self) {
-        self.priorities().are_drawn = false;
+        lock(&self.shared.priorities).are_drawn = false;
         if !self.has_priorities() {
             return;
         }
@@ -94,9 +91,9 @@ impl AnyCluster {
                 self.sleep(timeout).await;
                 continue;
             };
-            let transfers = self.priorities().transfers;
+            let transfers = lock(&self.shared.priorities).transfers;
             self.sleep(timeout * STAYS_TIMEOUTS).await;
-            if self.priorities().transfers > transfers {
+            if lock(&self.shared.priorities).transfers > transfers {
                 break format!(
                     "node {} has the highest priority, but does not stay the leader",
                     leader.id
@@ -122,9 +119,5 @@ impl AnyCluster {
 
     fn has_priorities(&self) -> bool {
         !self.all_allow(&|options| options.priority == 0)
-    }
-
-    fn priorities(&self) -> MutexGuard<'_, Priorities> {
-        self.shared.priorities.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

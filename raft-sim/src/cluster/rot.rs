@@ -13,7 +13,7 @@ use super::own_storage::{OWNER, storage_folder};
 use super::start::DATA;
 use super::{AnyCluster, Node};
 use crate::disk::{Disk, Flip};
-use crate::event::{Crash, Event};
+use crate::event::Crash;
 use crate::expected_errors::is_damage_of_rows;
 use crate::observed::Damage;
 
@@ -155,8 +155,7 @@ impl AnyCluster {
             "bit rot (harmless)"
         };
         drop(nodes);
-        self.emit(Event::Fault { kind, what: format!("node {id}, {flip}") });
-        self.emit(Event::FaultEnded { kind });
+        self.emit_fault(kind, format!("node {id}, {flip}"));
         !has_opened
     }
 }

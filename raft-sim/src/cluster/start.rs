@@ -26,7 +26,7 @@ use crate::observed::Observer;
 /// The data directory of every node. Each node has its own disk.
 pub(super) const DATA: &str = "/data";
 
-pub(crate) const CLUSTER: ClusterId = ClusterId(0x51a1);
+pub(super) const CLUSTER: ClusterId = ClusterId(0x51a1);
 
 /// When a node asks the others for their status, the network treats it as a client. Its client
 /// number is this constant plus its id.
@@ -207,11 +207,28 @@ impl Start {
             cluster.count("starts that wait for room");
         }
         let launched = cluster.await_launch(self.id, self.process, ready);
-        match select(launched, pin!(replica.stopped())).await {
+        let stopped = async {
+            let asked = self.consent_when_asked(cluster, &replica);
+            select(pin!(replica.stopped()), pin!(asked)).await.factor_first().0
+        };
+        match select(launched, pin!(stopped)).await {
             Either::Left(_) => Ok(Arc::clone(&replica)),
             Either::Right((StopReason::NotStarted { problem }, _)) => Err(problem),
             Either::Right((reason, _)) => Err(reason.to_string()),
         }
+    }
+
+    /// Does what `raftctl init` does whenever the node asks for it, unless the cluster exists. Never returns.
+    async fn consent_when_asked(&self, cluster: &AnyCluster, replica: &AnyReplica) -> StopReason {
+        while cluster.is_automatic() && !cluster.is_founded() {
+            cluster.sleep(JOIN_AGAIN).await;
+            let asks = replica.status().waits_for.is_some_and(|it| it.contains("raftctl init"));
+            if asks && !cluster.is_founded() && cluster.listed().last() == Some(&self.id) {
+                let path = Path::new(DATA).join(".init");
+                let _ = (self.fs.remove(&path), self.fs.create(&path));
+            }
+        }
+        std::future::pending().await
     }
 
     /// Checks what the status of a node must show right after this kind of start.

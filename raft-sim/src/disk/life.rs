@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use raft_rsm::storage::fs::{File, FileSystem, Lock};
 
@@ -178,6 +179,10 @@ impl FileSystem for Mount {
             state.drop_unreachable();
             Ok(())
         })
+    }
+
+    fn birth_time(&self, _: &Path) -> Option<SystemTime> {
+        Some(SystemTime::UNIX_EPOCH + Duration::from_secs(self.disk.lock().born_at))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Wake, Waker};
 
 use futures::future::BoxFuture;
 
 use super::ProcessId;
 use crate::random::Random;
+use crate::sync::lock;
 
 /// The id of a task. Ids are never reused.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -133,21 +134,17 @@ impl Tasks {
 
 impl Ready {
     pub(super) fn push(&self, id: TaskId) {
-        self.lock().push(id);
+        lock(&self.ids).push(id);
     }
 
     /// Takes a random task out of the queue.
     pub(super) fn take(&self, random: &mut Random) -> Option<TaskId> {
-        let mut ids = self.lock();
+        let mut ids = lock(&self.ids);
         match ids.len() {
             0 => None,
             1 => ids.pop(),
             len => Some(ids.swap_remove(random.index(len))),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<TaskId>> {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -318,10 +318,16 @@ impl World {
     /// removes the option, as the host's status advises.
     pub(super) fn end_needless_verification(&self, group: GroupId) {
         for (id, status) in self.watch.statuses(group) {
-            if status.waits_for.is_some() && lock(&self.verified).remove(&id) {
+            let Some(reason) = status.waits_for else { continue };
+            let file = reason.split([' ', ',']).find(|word| word.ends_with("birth-time"));
+            if lock(&self.verified).remove(&id)
+                || (file.is_some() && !lock(&self.verifying).contains(&id))
+            {
                 self.count("verifications that the operator ends");
                 lock(&self.verifying).remove(&id);
-                self.restart(id, Crash::Killed);
+                self.crash(id, Crash::Killed);
+                let _ = file.map(|file| self.disks[&id].mount().remove(file.as_ref()));
+                self.start(id);
             }
         }
     }

@@ -20,10 +20,7 @@ use raft_rsm::{Incarnation, LogIndex, NodeId, Status, StopReason, Storage};
 
 use super::{BEATS, Counts, Setup, lock};
 use crate::Timeline;
-use crate::checkers::{
-    Checker, Durability, ElectionSafety, LeaderAppendOnly, LeaderCompleteness, LogMatching,
-    SUSPECTED_CHANGE, View,
-};
+use crate::checkers::{RaftCheckers, SUSPECTED_CHANGE, View};
 use crate::cluster::changes::Seen;
 use crate::disk::Disk;
 use crate::edited::Installation;
@@ -84,9 +81,10 @@ struct Replica {
     seen: Seen,
 }
 
+#[derive(Default)]
 struct Group {
     view: View,
-    checkers: [Box<dyn Checker>; 5],
+    checkers: RaftCheckers,
     /// For each host: the incarnation of the replica whose writes `view` has recorded.
     incarnations: BTreeMap<NodeId, Incarnation>,
     /// For each host with a running replica: access to its status.
@@ -108,29 +106,6 @@ pub(super) struct Totals {
     /// The number of packets with a Raft message. Other packets do not count, such as those in which a voter
     /// with a higher priority offers to lead.
     pub(super) messages: u64,
-}
-
-impl Default for Group {
-    fn default() -> Group {
-        let (view, incarnations, running, started, configurations, totals) = Default::default();
-        let checkers: [Box<dyn Checker>; 5] = [
-            Box::new(ElectionSafety::default()),
-            Box::new(LeaderAppendOnly::default()),
-            Box::new(LogMatching::default()),
-            Box::new(LeaderCompleteness),
-            Box::new(Durability::default()),
-        ];
-        Group {
-            view,
-            checkers,
-            incarnations,
-            running,
-            started,
-            configurations,
-            lost_alone: None,
-            totals,
-        }
-    }
 }
 
 impl Group {
@@ -253,7 +228,7 @@ impl Watch {
         let now = self.executor.now();
         let timeline = self.timeline_of(id);
         timeline.iter().for_each(|timeline| timeline.record(now, &group.view, event));
-        for checker in &mut group.checkers {
+        for checker in &mut group.checkers.0 {
             if let Err(problem) = checker.observe(now, &group.view, event) {
                 if let Some(timeline) = timeline {
                     let checker = checker.name().to_owned();

@@ -41,6 +41,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(400);
 /// start.
 const STEPS_MAX: usize = 60;
 
+/// Empty nodes need less than a second to found a cluster.
+const WITHOUT_VOLUMES_FOR: Duration = Duration::from_secs(3);
+
 impl Nemesis {
     /// Decides how the nodes start on empty disks, and starts tasks that disturb the founding until the time
     /// `until` at the latest.
@@ -82,6 +85,23 @@ impl Nemesis {
             nemesis.emit(Event::FaultEnded { kind });
         };
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());
+    }
+
+    /// Starts all nodes without their volumes for a while. If they found a second cluster, the run fails.
+    pub(crate) async fn start_without_volumes(&self) {
+        let cluster = &self.cluster;
+        let kind = "missing volumes";
+        self.emit(Event::Fault { kind, what: "all nodes".to_owned() });
+        let ids = cluster.running();
+        ids.iter().for_each(|id| cluster.crash(*id, Crash::Killed));
+        let volumes = Vec::from_iter(ids.iter().map(|id| (*id, cluster.disk(*id).copy())));
+        ids.iter().for_each(|id| cluster.disk(*id).wipe());
+        ids.iter().for_each(|id| self.start(*id));
+        cluster.sleep(WITHOUT_VOLUMES_FOR).await;
+        ids.iter().for_each(|id| cluster.crash(*id, Crash::Killed));
+        volumes.into_iter().for_each(|(id, volume)| cluster.disk(id).restore(volume));
+        ids.iter().for_each(|id| self.start(*id));
+        self.emit(Event::FaultEnded { kind });
     }
 
     fn disturb_founding(&self, mut random: Random, until: Duration) {

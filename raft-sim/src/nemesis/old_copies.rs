@@ -2,7 +2,7 @@
 //! be in effect.
 //!
 //! The checkers demand safety in every run. The manual promises that a start from an old copy is safe in
-//! three cases, so each rollback sets up one of these cases: see [`Start`].
+//! four cases, so each rollback sets up one of these cases: see [`Start`].
 
 use std::time::Duration;
 
@@ -16,11 +16,15 @@ use crate::event::{Crash, Event};
 use crate::executor::WORLD;
 use crate::random::Random;
 
+const BIRTH_TIME: &str = "/data/birth-time";
+
 /// Why it is safe to start the node from an old copy of its disk.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Start {
     /// The node runs with the option `verify_start`.
     Verified,
+    /// The files were copied one by one, so the node verifies its start by itself.
+    Copied,
     /// The other members answer the node in time. If they do not, the operator restarts the node with
     /// `verify_start`.
     Answered,
@@ -38,7 +42,12 @@ impl Nemesis {
             let ids = nemesis.cluster.ids();
             while let Some(id) = ids.get(random.index(ids.len())) {
                 let age = random.duration(&(POLL_INTERVAL..POLL_INTERVAL * 2 + lasts / 2));
-                let start = *random.choose(&[Start::Verified, Start::Answered, Start::Dispensable]);
+                let start = *random.choose(&[
+                    Start::Verified,
+                    Start::Copied,
+                    Start::Answered,
+                    Start::Dispensable,
+                ]);
                 if nemesis.copy_and_restore(*id, age, start, until).await.is_none() {
                     return;
                 }
@@ -59,7 +68,7 @@ impl Nemesis {
         let cluster = &self.cluster;
         let status = || match start {
             Start::Dispensable => self.dispensable(node),
-            Start::Verified | Start::Answered => cluster.status(node),
+            Start::Verified | Start::Copied | Start::Answered => cluster.status(node),
         };
         // The damage in a copy would return without a supervisor.
         let before =
@@ -89,7 +98,14 @@ impl Nemesis {
         let may_lead_alone =
             votes_alone(&before.configuration, node) || before.durable < before.last.index;
         let is_named = |member: &Member| member.incarnation == Some(before.incarnation);
-        if !before.configuration.member(node).is_some_and(is_named)
+        cluster.crash(node, Crash::Killed);
+        cluster.disk(node).restore(copy);
+        if start == Start::Copied {
+            // The disk may have been too full for the file.
+            let has_times =
+                cluster.disk(node).read_file(BIRTH_TIME.as_ref()).is_some_and(|it| !it.is_empty());
+            start = if has_times { Start::Copied } else { Start::Verified };
+        } else if !before.configuration.member(node).is_some_and(is_named)
             && now.configuration.contains(node)
         {
             // The copy may be from before the node became a member. A node on such a copy refuses to vote
@@ -100,14 +116,17 @@ impl Nemesis {
         {
             start = Start::Answered;
         }
-        let kind = if start == Start::Verified { "old copy (verified start)" } else { "old copy" };
+        let kind = match start {
+            Start::Verified => "old copy (verified start)",
+            Start::Copied => "old copy (of files)",
+            Start::Answered | Start::Dispensable => "old copy",
+        };
         self.emit_fault(kind, format!("node {node}, from entry {} to {}", now.last, before.last));
-        cluster.crash(node, Crash::Killed);
-        cluster.disk(node).restore(copy);
         cluster.note_lost_entries(node);
         self.emit(Event::OldCopy { node, is_restored: true });
         match start {
             Start::Verified => self.verify_start(node, true),
+            Start::Copied => cluster.disk(node).renew_birth_times(),
             Start::Answered => cluster.watch_old_copy(node, &now.configuration, may_lead_alone),
             Start::Dispensable => {}
         }
@@ -160,12 +179,18 @@ impl Nemesis {
     /// start. The node then waits for ever, so the operator restarts it without the option, as its status advises.
     pub(super) fn end_needless_verification(&self) {
         let lives = self.operator().verified_lives.clone();
-        for (node, life) in lives {
+        for node in self.cluster.running() {
             let reason = self.cluster.status(node).and_then(|it| it.waits_for);
-            let waits = reason.is_some_and(|text| !text.starts_with("its disk"));
-            if waits && self.cluster.life(node) == Some(life) {
+            let Some(reason) = reason.filter(|text| !text.starts_with("its disk")) else {
+                continue;
+            };
+            let has_recovered = lives
+                .iter()
+                .any(|(id, life)| *id == node && self.cluster.life(node) == Some(*life));
+            if has_recovered || (reason.contains(BIRTH_TIME) && !self.verifies_start(node)) {
                 self.cluster.count("verifications that the operator ends");
                 self.cluster.crash(node, Crash::Killed);
+                let _ = self.cluster.disk(node).mount().remove(BIRTH_TIME.as_ref());
                 self.start(node);
             }
         }

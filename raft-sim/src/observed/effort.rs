@@ -1,11 +1,12 @@
 //! Charges one state machine for its calls, whether they run on the applier's thread or in the driver's task.
 
 use std::any::Any;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::executor::{Costs, Executor};
 use crate::names::TaskKind;
+use crate::sync::lock;
 
 /// The name under which a snapshot is counted if the machine has worked for `LONG_WORK` since the previous one.
 pub(crate) const AFTER_LONG_WORK: &str = "snapshot after long work";
@@ -50,25 +51,21 @@ impl Effort {
     /// takes only [`STALL`], and the machine's next call on a thread waits for the rest.
     pub(super) fn charge(&self, executor: &Executor, cost: impl Fn(&Costs) -> Duration) {
         let began_at = executor.now();
-        let owed = self.times().busy_until.saturating_sub(began_at);
+        let owed = lock(&self.0).busy_until.saturating_sub(began_at);
         match executor.costs().filter(|_| is_inline(executor)) {
             Some(costs) => {
-                self.times().busy_until = began_at + owed + cost(&costs);
+                lock(&self.0).busy_until = began_at + owed + cost(&costs);
                 let stall = if costs.stated_max.is_zero() { STALL } else { STALL_OF_MIXED_COSTS };
                 executor.stall(cost(&costs).min(stall));
             }
             None => executor.charge(|costs| owed + cost(costs)),
         }
-        self.times().since_snapshot += executor.now() - began_at;
+        lock(&self.0).since_snapshot += executor.now() - began_at;
     }
 
     /// Returns whether the machine has worked for long since the last call of this method.
     pub(super) fn take_long_work(&self) -> bool {
-        std::mem::take(&mut self.times().since_snapshot) >= LONG_WORK
-    }
-
-    fn times(&self) -> MutexGuard<'_, Times> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut lock(&self.0).since_snapshot) >= LONG_WORK
     }
 }
 

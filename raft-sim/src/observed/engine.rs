@@ -13,11 +13,11 @@ use raft_rsm::rows::{Batch, Engine, View};
 use serde::{Deserialize, Serialize};
 
 use super::database::failed;
-use super::folder::lock;
 use super::rows::{OVERWRITTEN, UNREAD};
 use crate::disk::{DatabaseFile, Disk};
 use crate::event::Digest;
 use crate::random::Random;
+use crate::sync::lock;
 
 /// The engine merges a journal of this length into one batch.
 const BATCHES_MAX: usize = 32;

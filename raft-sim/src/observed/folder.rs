@@ -6,7 +6,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raft_rsm::raft_core::EntryId;
 use raft_rsm::{Database as _, Reader, StateMachine};
@@ -18,6 +18,7 @@ use crate::disk::{DatabaseFile, Disk};
 use crate::event::{Digest, Event};
 use crate::model::machine::{create, save};
 use crate::random::Random;
+use crate::sync::lock;
 use crate::workload::Factory;
 
 /// The path of the database on the disk of each node.
@@ -262,8 +263,4 @@ fn last_of(mut bookmark: &[u8]) -> Option<EntryId> {
 /// Returns the last entry of the database whose file has this content.
 pub(crate) fn last_in_file(content: &[u8]) -> Option<EntryId> {
     last_of(&decode(content).map_or_else(|_| bookmark_if_whole(content), |it| Some(it?.0))?)
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

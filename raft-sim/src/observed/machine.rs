@@ -5,7 +5,7 @@ use std::io;
 use std::panic::panic_any;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use raft_rsm::raft_core::{EntryId, LogIndex, Term};
@@ -16,13 +16,14 @@ use raft_rsm::{
 
 use super::database::last_of;
 use super::effort::{AFTER_LONG_WORK, Effort, STALL, is_inline, stated_cost};
-use super::folder::{image_of, lock};
+use super::folder::image_of;
 use super::refusals::unreadable_view;
 use super::rows::{RowLayout, Store};
 use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
 use crate::random::Random;
+use crate::sync::lock;
 
 const RESTART: &str = "restart from a bookmark";
 
@@ -91,7 +92,7 @@ impl<M> ObservedMachine<M> {
 
     fn machine(&self) -> MutexGuard<'_, M> {
         // A panic in the state machine ends the run, so a poisoned lock does no harm.
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.machine)
     }
 }
 
@@ -142,7 +143,7 @@ impl<M: StateMachine> ObservedMachine<M> {
 
     fn restored(&self) -> io::Result<()> {
         self.save_without_node()?;
-        let last = *self.observer.opened();
+        let last = *lock(&self.observer.opened);
         self.observer.emit(Event::Restored { node: self.observer.node, last });
         Ok(())
     }
@@ -176,7 +177,7 @@ impl<M: StateMachine> ObservedMachine<M> {
     }
 
     fn write_folder(&mut self, frame: &[u8], is_save: bool) -> io::Result<()> {
-        let machine = &mut *self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let machine = &mut *lock(&self.machine);
         let folder = self.folder.as_mut().ok_or(io::ErrorKind::Unsupported)?;
         folder.write(machine, &self.observer, frame, is_save)
     }
@@ -185,8 +186,7 @@ impl<M: StateMachine> ObservedMachine<M> {
 impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachine<M> {
     fn open(&mut self, path: Option<&Path>) -> io::Result<Vec<u8>> {
         let folder = self.folder.as_mut().ok_or(io::ErrorKind::Unsupported)?;
-        let opened =
-            folder.open(&mut self.machine.lock().unwrap_or_else(PoisonError::into_inner), path);
+        let opened = folder.open(&mut lock(&self.machine), path);
         opened.inspect_err(|_| self.observer.ledger.count("damaged databases"))
     }
 
@@ -298,7 +298,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn apply(&mut self, context: &Context, command: M::Command) -> M::Response {
-        let is_replay = context.index <= self.observer.replay().last;
+        let is_replay = context.index <= lock(&self.observer.replay).last;
         self.effort.charge(&self.observer.executor, |costs| match stated_cost(&command) {
             Some(cost) => cost.min(costs.stated_max),
             None => costs.replay.filter(|_| is_replay).unwrap_or(costs.command),

@@ -1,7 +1,7 @@
 //! Sends requests at a fixed rate, whether or not earlier ones were answered, and records their results.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Either, select};
@@ -11,6 +11,7 @@ use raft_rsm::{Client, ClientError, Context, ProposeError, SnapshotView, StateMa
 use crate::cluster::Replica;
 use crate::executor::{Executor, WORLD};
 use crate::observed::with_stated_cost;
+use crate::sync::lock;
 
 /// Counts its commands. Each command is a unique number.
 #[derive(Default)]
@@ -172,7 +173,7 @@ impl Load {
 
     /// Records a new request, and returns its number.
     fn begin(&self, path: Path) -> usize {
-        let requests = &mut self.history().requests;
+        let requests = &mut lock(&self.history).requests;
         requests.push(Request {
             path,
             cost: self.cost,
@@ -185,11 +186,11 @@ impl Load {
     }
 
     async fn request(self, path: Path, number: usize) {
-        let count_min = self.history().acknowledged + u64::from(path != Path::Query);
+        let count_min = lock(&self.history).acknowledged + u64::from(path != Path::Query);
         let plain = number as u64;
         let command = self.cost.map_or(plain, |cost| with_stated_cost(plain, cost));
         let result = self.call(path, command).await;
-        let mut history = self.history();
+        let mut history = lock(&self.history);
         let request = &mut history.requests[number];
         request.ended_at = Some(self.executor.now());
         let count = match result {
@@ -225,11 +226,11 @@ impl Load {
 
     /// Returns the requests that have begun at the time `since` or later.
     pub(crate) fn requests(&self, since: Duration) -> Vec<Request> {
-        self.history().requests.iter().filter(|it| it.began_at >= since).cloned().collect()
+        lock(&self.history).requests.iter().filter(|it| it.began_at >= since).cloned().collect()
     }
 
     pub(crate) fn count(&self, is_wanted: impl Fn(&Request) -> bool) -> u32 {
-        self.history().requests.iter().map(|request| u32::from(is_wanted(request))).sum()
+        lock(&self.history).requests.iter().map(|request| u32::from(is_wanted(request))).sum()
     }
 
     /// Returns the number of commands that have ended with `outcome` at the time `since` or later.
@@ -264,10 +265,6 @@ impl Load {
                 "{count} commands are applied, but {answered} answered and {in_doubt} in doubt"
             ));
         }
-        self.history().problem.take().map_or(Ok(()), Err)
-    }
-
-    fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.history).problem.take().map_or(Ok(()), Err)
     }
 }

@@ -5,16 +5,16 @@
 //! call. Otherwise an external system could accept the writes of a former leader.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_rsm::Leadership;
 use raft_rsm::raft_core::{NodeId, Role, Term};
 
 use crate::cluster::{AnyCluster, AnyReplica};
-use crate::event::Event;
 use crate::random::Random;
 use crate::report::LEADER_WORK;
+use crate::sync::lock;
 
 /// The share of the runs in which the leaders run such work.
 const SHARE: f64 = 0.33;
@@ -74,7 +74,7 @@ impl Fencing {
     /// Runs the leader's work in `cluster`. The fencing numbers in this cluster must exceed those of every
     /// cluster that was passed to this method before.
     pub(super) fn begin(&self, cluster: &AnyCluster) {
-        let mut numbers = self.numbers();
+        let mut numbers = lock(&self.0);
         numbers.inherited = numbers.greatest();
         numbers.started.clear();
         drop(numbers);
@@ -89,7 +89,7 @@ impl Fencing {
     }
 
     pub(super) fn problem(&self) -> Option<String> {
-        self.numbers().problem.clone()
+        lock(&self.0).problem.clone()
     }
 
     async fn work(
@@ -101,28 +101,22 @@ impl Fencing {
     ) {
         let term = replica.status().term;
         let number = leadership.fencing_number();
-        self.numbers().start(term, number);
-        cluster
-            .emit(Event::Fault { kind: LEADER_WORK, what: format!("node {id}, number {number}") });
-        cluster.emit(Event::FaultEnded { kind: LEADER_WORK });
+        lock(&self.0).start(term, number);
+        cluster.emit_fault(LEADER_WORK, format!("node {id}, number {number}"));
         let mut random = cluster.random_of(id, LEADER_WORK);
         loop {
             let status = replica.status();
             if (status.role, status.term) != (Role::Leader, term) {
                 let problem =
                     format!("the work of node {id} outlives its leadership in term {term}");
-                self.numbers().problem.get_or_insert(problem);
+                lock(&self.0).problem.get_or_insert(problem);
             }
-            let greatest = self.numbers().greatest();
+            let greatest = lock(&self.0).greatest();
             if leadership.confirm().await.is_ok() {
-                self.numbers().confirm(number, greatest);
+                lock(&self.0).confirm(number, greatest);
             }
             cluster.sleep(random.duration(&(Duration::ZERO..PAUSE_MAX))).await;
         }
-    }
-
-    fn numbers(&self) -> MutexGuard<'_, Numbers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

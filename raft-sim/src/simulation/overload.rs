@@ -15,7 +15,6 @@ use super::rollout::{FAULTS_LAST, some_faults};
 use super::{Failure, OVERTIME_MAX, RECOVERED_WITHIN, Run};
 use crate::checkers::{self, LEADER_WITHIN};
 use crate::cluster::{Cluster, Deduplication, NodeSetup, Replica};
-use crate::event::Event;
 use crate::executor::Executor;
 use crate::faults::Faults;
 use crate::network::Conditions;
@@ -40,11 +39,7 @@ pub(super) fn follow(first: &Run, plan: &Plan, faults: &Faults, trace: Option<Tr
         return;
     }
     match run(plan, faults, trace, |_| ()) {
-        Ok(report) => {
-            let what = format!("digest {}", report.digest);
-            first.cluster.emit(Event::Fault { kind: OVERLOAD, what });
-            first.cluster.emit(Event::FaultEnded { kind: OVERLOAD });
-        }
+        Ok(report) => first.cluster.emit_fault(OVERLOAD, format!("digest {}", report.digest)),
         Err(Failure::Violated(found)) => {
             let problem = format!("the overload after the run: {}", found.violation.problem);
             first.violate(&found.violation.checker, problem);

@@ -12,7 +12,7 @@ mod backup;
 mod lineage;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,6 +38,7 @@ use crate::plan::Plan;
 use crate::random::Random;
 use crate::recorder::TraceTo;
 use crate::runtime::WALL_ORIGIN;
+use crate::sync::lock;
 
 /// The share of the runs that have backups and restores.
 const SHARE: f64 = 0.25;
@@ -142,10 +143,7 @@ impl Restores {
                     }
                     Ok(Ok(backup)) => {
                         let what = format!("node {node}, up to {}", backup.last);
-                        backups
-                            .lock()
-                            .unwrap_or_else(PoisonError::into_inner)
-                            .push((place, backup));
+                        lock(&backups).push((place, backup));
                         (kind, what)
                     }
                     Ok(Err(refusal)) => ("backup (refused)", format!("node {node}: {refusal}")),
@@ -166,7 +164,7 @@ impl Restores {
         self.rows = run.cluster.rows();
         let mut elapsed = run.executor.now();
         for number in 0..=self.random.index(3) {
-            let backups = self.backups.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let backups = lock(&self.backups).clone();
             let Some((place, backup)) = backups.get(self.random.index(backups.len())) else {
                 return;
             };

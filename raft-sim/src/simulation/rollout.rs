@@ -28,13 +28,10 @@ use self::checker::{CHANGED_MACHINES, Guard, Phase};
 use self::unfinished::VALUE_EXPIRES;
 use super::story::catch_up;
 use super::{Failure, OVERTIME_MAX, RECOVERED_WITHIN, Run};
-use crate::checkers::{
-    Checker, Durability, ElectionSafety, LEADER_WITHIN, LeaderAppendOnly, LeaderCompleteness,
-    LogMatching,
-};
+use crate::checkers::{LEADER_WITHIN, RaftCheckers};
 use crate::cluster::{AnyCluster, Cluster};
 use crate::edited::{Command, Edited, Effect, Installation};
-use crate::event::{Crash, Event};
+use crate::event::Crash;
 use crate::faults::{Fault, Faults, Planned};
 use crate::nemesis::Nemesis;
 use crate::plan::Plan;
@@ -130,14 +127,8 @@ impl Rollout {
         let later = some_faults(first, &mut self.random);
         let seed = self.random.next();
         let plan = Plan { seed, duration: FAULTS_LAST, faults: earlier, ..first.clone() };
-        let checkers: Vec<Box<dyn Checker>> = vec![
-            Box::new(ElectionSafety::default()),
-            Box::new(LeaderAppendOnly::default()),
-            Box::new(LogMatching::default()),
-            Box::new(LeaderCompleteness),
-            Box::new(Durability::default()),
-            Box::new(guard.clone()),
-        ];
+        let RaftCheckers(mut checkers) = RaftCheckers::default();
+        checkers.push(Box::new(guard.clone()));
         let trace = trace
             .map(|trace| -> TraceTo { Arc::new(move |line| trace(&format!("rollout: {line}"))) });
         let run = Run::new(&plan, checkers, program(Installation::default()), trace, None);
@@ -424,9 +415,7 @@ fn program(installation: Installation) -> Arc<Factory<Edited>> {
 }
 
 fn emit(cluster: &AnyCluster, what: String) {
-    let kind = "changed machine";
-    cluster.emit(Event::Fault { kind, what });
-    cluster.emit(Event::FaultEnded { kind });
+    cluster.emit_fault("changed machine", what);
 }
 
 #[cfg(test)]

@@ -122,6 +122,11 @@ pub(super) async fn story(
         outage.carry_out(&nemesis).await;
         catch_up(&cluster).await;
     }
+    if cluster.is_automatic() {
+        nemesis.start_without_volumes().await;
+        nemesis.shut_down_others(checkers::LEADER_WITHIN).await;
+        catch_up(&cluster).await;
+    }
     if let Some(witness) = plan.setups.iter().find(|setup| setup.options.witness) {
         // The limit of the log also holds for a witness. But that node asks only once in an election timeout whether
         // the full voters have caught up, and then needs a second stub for the entries since the first.

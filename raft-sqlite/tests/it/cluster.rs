@@ -175,10 +175,8 @@ fn commands_and_queries_go_on_during_a_report() {
 #[test]
 fn database_of_another_cluster_is_refused() {
     let [mut own, mut other, mut twin] = [1; 3].map(stopped_site);
-    // The same list of members gives the same cluster id.
-    twin.set_list(own.list().clone());
-    for (site, count) in [(&mut own, 8), (&mut other, 5), (&mut twin, 5)] {
-        site.begin(1, Begin::Anew);
+    for (site, id, count) in [(&mut own, 7, 8), (&mut other, 9, 5), (&mut twin, 7, 5)] {
+        site.begin_by_hand(1, raft_rsm::ClusterId(id));
         site.add(1..=count);
         site.stop(1);
     }

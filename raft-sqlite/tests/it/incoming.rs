@@ -30,6 +30,22 @@ fn image() -> Vec<u8> {
     image
 }
 
+#[test]
+fn image_has_no_deleted_row() {
+    let (_folder, mut machine) = on_disk();
+    apply(
+        &mut machine,
+        "INSERT INTO notes (text) VALUES ('needle'), (printf('%.9000c', 'x') || 'needle')",
+    )
+    .unwrap();
+    machine.save(b"first").unwrap();
+    apply(&mut machine, "DELETE FROM notes").unwrap();
+    machine.save(b"second").unwrap();
+    let mut image = Vec::new();
+    machine.snapshot().write_to(&mut image).unwrap();
+    assert!(!image.windows(6).any(|it| it == b"needle"));
+}
+
 /// Writes the pages into a new file. Returns the function that makes it the database.
 fn stage(
     machine: &Machine,
@@ -162,14 +178,17 @@ fn assert_goes_on_from(mut site: Site<Machine>, count: u64) {
     site.wait_for_file(1, COUNT, &(count + 1).to_string());
 }
 
-/// If the node kept its database, new nodes would apply the whole log and get another state.
+/// The log must go, or new nodes would apply it from its start, and get another state.
 #[test]
-fn recovery_before_the_first_stub_keeps_only_the_log() {
+fn recovery_before_the_first_stub_keeps_the_newer_state() {
     let mut site = recover(&stopped_before_the_stub().path(3));
-    let error = site.refusal();
-    assert!(error.contains("which the log does not have; move"), "{error}");
-    fs::rename(site.path("1/state"), site.path("received")).unwrap();
-    assert_goes_on_from(site, 1);
+    let count: u64 = site.read(1, COUNT).unwrap().parse().unwrap();
+    site.begin(1, Begin::Again);
+    site.wait_for_file(1, COUNT, &count.to_string());
+    site.stop(1);
+    let log = Inspection::of(&site.path(1)).unwrap().state.unwrap();
+    assert!(count > 1 && log.start.last.index.0 > 1, "{count} notes, and {log:?}");
+    assert_goes_on_from(site, count);
 }
 
 #[test]

@@ -117,6 +117,18 @@ fn backup_has_the_state_of_its_start_and_can_be_restored() {
 }
 
 #[test]
+fn backup_without_a_leader_is_kept_but_fails() {
+    for kind in [Kind::Files, Kind::OwnStorage] {
+        let mut site = Site::<Counter>::new(kind, 3);
+        site.stop_together(&[2, 3]);
+        site.wait_for(&[1], |status| status.leader.is_none());
+        let error = back_up(&site, &site.client).unwrap_err();
+        assert!(error.contains("no leader answers"), "{error}");
+        assert!(Inspection::of(&site.path("backup")).unwrap().damage.is_none());
+    }
+}
+
+#[test]
 fn failed_backup_is_no_backup_and_is_replaced() {
     let site = started();
     // The node does not know the backup with the id 0, as after a restart. The first read precedes the copy.

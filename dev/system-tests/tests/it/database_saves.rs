@@ -153,7 +153,7 @@ fn node_refuses_missing_log_or_missing_database() {
     let dir = site.path("");
     let rename = |from, to| fs::rename(dir.join(from), dir.join(to)).unwrap();
     rename("1", "log");
-    assert_fails(site.try_begin(1, Begin::Anew), "the log does not have");
+    assert_fails(site.try_begin(1, Begin::Anew), "it belongs to cluster");
     for (from, to) in [("1", "empty log"), ("log", "1"), ("1.redb", "database")] {
         rename(from, to);
     }

@@ -7,6 +7,7 @@ mod client_service;
 mod cluster_files;
 #[path = "../../../../raft-rsm/tests/it/clusters/mod.rs"]
 mod clusters;
+mod copied_files;
 mod database_damage;
 mod database_released;
 mod database_restarts;
@@ -17,6 +18,7 @@ mod ended_runtime;
 mod extreme_options;
 #[path = "../../../../raft-rsm/src/testing/fakes.rs"]
 mod fakes;
+mod founding;
 mod hosts;
 mod key_value_engines;
 mod leadership;

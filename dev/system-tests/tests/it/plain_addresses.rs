@@ -11,7 +11,7 @@ use raft_rsm::{
     Addresses, Begin, Client, ClientError, ClusterId, ConnectOptions, MembershipChange, NodeId,
     block_on,
 };
-use test_cluster::{Ahead, Command, Counter, Kind, connect_options, node_ids};
+use test_cluster::{Ahead, Command, Counter, Kind, connect_options, create_by_hand, node_ids};
 use test_support::{TIME_LIMIT, assert_contains, member_list};
 
 type Site = test_cluster::Site<Counter>;
@@ -50,7 +50,8 @@ fn behind_proxies(running: u64, count: usize, is_reachable: bool) -> Site {
     let mut site = Site::stopped(Kind::Files, count, |_| Counter::default());
     site.set_list(member_list(&listed).parse().unwrap());
     for (id, port) in (1..).zip(ports) {
-        let own = (id <= running).then(|| serve(&mut site, id, Begin::Anew));
+        create_by_hand(&site.path(id), NodeId(id), site.list().default_id(), site.list());
+        let own = (id <= running).then(|| serve(&mut site, id, Begin::Again));
         proxy(port, own.into_iter().filter(|_| is_reachable).collect());
     }
     site

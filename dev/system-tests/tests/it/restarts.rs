@@ -6,7 +6,7 @@ use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rsm::raft_core::Member;
-use raft_rsm::storage::StorageError;
+use raft_rsm::storage::{Inspection, StorageError};
 use raft_rsm::{Begin, Cluster, MembershipChange, NodeId, Role, ServeError, block_on};
 use test_cluster::{Command, Counter, Kind};
 use test_support::{copy_dir, eventually, free_address, wait_until};
@@ -31,10 +31,13 @@ fn with_list(list: &Cluster) -> Site {
     site
 }
 
-/// Returns a stopped site with copies of these nodes.
+/// Returns a stopped site with copies of these nodes. Like images of whole disks, they show no sign of being copies.
 fn copies(site: &Site, ids: &[u64]) -> Site {
     let copy = with_list(site.list());
-    ids.iter().for_each(|id| copy_dir(&site.path(id), &copy.path(id)));
+    for id in ids {
+        copy_dir(&site.path(id), &copy.path(id));
+        fs::remove_file(copy.path(id).join("birth-time")).unwrap();
+    }
     copy
 }
 
@@ -91,7 +94,8 @@ fn wait_for_line(id: u64, text: &str) {
 fn survivor_does_not_follow_a_second_founding() {
     let (mut site, ids @ [a, b, c]) = founded();
     let mut second = with_list(site.list());
-    begin(&mut second, &[a, b], Begin::Anew);
+    let cluster = Inspection::of(&site.path(c)).unwrap().identity.cluster;
+    [a, b].into_iter().for_each(|id| second.begin_by_hand(id, cluster));
     (0..3).for_each(|_| _ = write(&second));
     site.begin(c, Begin::Again);
     let before = site.nodes[&c].status().last;

@@ -71,6 +71,7 @@ fn machine(quirk: impl Into<Option<Quirk>>) -> Count {
 /// Returns a backup with two commands. The first one is in the log twice.
 fn backup(has_snapshot: bool) -> (Inspection, TempDir) {
     let data = tempfile::tempdir().unwrap();
+    raft_rsm::init(data.path()).unwrap();
     let options = patient(ServeOptions::auto(&members(1), NodeId(1), data.path()));
     let raft = block_on(on_pipes(&Pipes::default())(1, options).serve(machine(None))).unwrap();
     let propose = |name: &[u8]| {
@@ -131,6 +132,7 @@ fn trial_and_start_refuse_a_command_with_a_dropped_field() {
         cents: u32,
     }
     let data = tempfile::tempdir().unwrap();
+    raft_rsm::init(data.path()).unwrap();
     let options = patient(ServeOptions::auto(&members(1), NodeId(1), data.path()));
     let first = Count::<SelfDescribing<Sale>>::default;
     let raft = block_on(on_pipes(&Pipes::default())(1, options).serve(first())).unwrap();

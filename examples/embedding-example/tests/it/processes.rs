@@ -180,7 +180,8 @@ fn survivor_on_redb_is_rescued_with_the_subcommands() {
     }
 
     site.start(1);
-    site.operate(3, "backup --id 1 --to backup");
+    let backup = format!("backup --id 1 --to backup --tls {KEY} --cluster {}", site.list(3));
+    wait_until("the backup", || site.run(&backup).stderr.contains("the files are kept"));
     site.run("inspect --data backup --try-restore").ok();
     site.nodes.lose(1);
     site.run(&format!("restore --from backup --data node1 --members {}", site.list(1))).ok();

@@ -292,8 +292,7 @@ fn submit_does_not_claim_results_that_it_cannot_find() {
     folder.assert_is_done("word-count", &[]);
     std::fs::remove_dir_all(folder.output()).unwrap();
     submit.signal("CONT");
-    let ran = submit.end();
-    assert!(ran.text().contains("its results were not found here"), "{ran:?}");
+    submit.end().fails_last(1, &["its results are not in"]);
 }
 
 #[test]

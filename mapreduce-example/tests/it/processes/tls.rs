@@ -17,8 +17,6 @@ fn job_runs_over_tls() {
     let start_as = |owner: &str, args: &[&str]| {
         Process::start(cluster.command(args).args(["--tls", &format!("certs/{owner}")]))
     };
-    let _worker = start_as("write", &["worker"]);
-
     let places = ["--input", &folder.pattern(), "--output", &folder.output()];
     let submit = [&["submit", "--wait", "--job", "word-count"], &places[..]].concat();
     start_as("read", &submit).end().fails_last(1, &["needs the role write"]);
@@ -30,6 +28,14 @@ fn job_runs_over_tls() {
         let line = worker.hears(|line| line.contains(reason).then(|| line.to_owned()));
         assert!(!line.contains("does not answer"), "{line}");
     }
+    let mut elsewhere = folder.dir.path().display().to_string();
+    elsewhere.pop();
+    for args in [&["worker"][..], &["worker", "--folder", &elsewhere]] {
+        let _worker = start_as("write", args);
+        let once = [&submit[..], &["--failures", "1"]].concat();
+        start_as("write", &once).end().fails_last(1, &["may not use it", "--folder"]);
+    }
+    let _worker = start_as("write", &["worker", "--folder", folder.dir.path().to_str().unwrap()]);
     start_as("write", &submit).end().ok();
     folder.assert_is_done("word-count", &[]);
 }

@@ -79,16 +79,26 @@ impl Tally {
         }
     }
 
-    /// Returns the cluster if the client need not wait for further answers.
+    /// Returns the cluster if the answers so far allow a choice.
     pub(super) fn decided(&self) -> Option<ClusterId> {
         if let Some(own) = self.own {
             return self.clusters().contains(&own).then_some(own);
         }
-        self.majority().or_else(|| {
+        self.majority().filter(|it| self.successor_of(*it).is_none()).or_else(|| {
             let only = self.only()?;
             let counts = |asked: &&Asked| asked.cluster().or(asked.member_of) == Some(only);
             self.is_majority(self.asked.iter().filter(counts).count()).then_some(only)
         })
+    }
+
+    /// Returns whether no further answer can change a choice. A new client cannot be sure of a majority, because
+    /// any other address may belong to the cluster that a recovery has made of it.
+    pub(super) fn is_final(&self) -> bool {
+        self.own.is_some() || self.asked.iter().all(|it| it.answer.is_some())
+    }
+
+    fn successor_of(&self, old: ClusterId) -> Option<ClusterId> {
+        self.clusters().into_iter().find(|it| it.replaces(old))
     }
 
     /// Chooses a cluster after the wait for answers has ended and [`Tally::decided`] has found none.
@@ -129,9 +139,14 @@ impl Tally {
             Some(Err(_)) | None => format!("{address} has not answered"),
         };
         let nodes = self.asked.iter().map(describe).collect::<Vec<_>>().join(", ");
-        Some(match self.own {
-            Some(own) => Cause::OtherCluster.because(format!("this client uses cluster {own}, but {nodes}; {NEVER_MOVES}")),
-            None => Cause::WrongAddress.because(format!(
+        let recovery = clusters.iter().find_map(|old| Some((old, self.successor_of(*old)?)));
+        Some(match (self.own, recovery) {
+            (None, Some((old, new))) => Cause::WrongAddress.because(format!(
+                "a recovery or a restore seems to have replaced cluster {old} by {new}, but both run: {nodes}; decide \
+                 which cluster continues, and stop the nodes of the other"
+            )),
+            (Some(own), _) => Cause::OtherCluster.because(format!("this client uses cluster {own}, but {nodes}; {NEVER_MOVES}")),
+            (None, None) => Cause::WrongAddress.because(format!(
                 "the nodes belong to different clusters: {nodes}; correct the list of addresses, or give \
                  the client the id of its cluster"
             )),

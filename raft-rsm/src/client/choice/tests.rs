@@ -208,6 +208,18 @@ fn call_to_one_node_does_not_reach_other_cluster() {
 }
 
 #[test]
+fn client_refuses_a_majority_that_a_recovery_has_replaced() {
+    let once = OURS.successor(u64::MAX);
+    for recovered in [once, once.successor(1 << 40)] {
+        let (world, client) = World::new(&[OWN, OWN, At::Leader(recovered)]);
+        let error = world.propose(&client).unwrap_err();
+        assert!(error.contains(&format!("replaced cluster {OURS} by {recovered}")), "{error}");
+        world.set(&[OWN, At::Leader(recovered), At::Leader(recovered)]);
+        assert_eq!(world.propose(&client), Ok(recovered));
+    }
+}
+
+#[test]
 fn client_without_majority_names_each_cluster() {
     let (world, client) = World::new(&[FOREIGN, At::Slow(OURS), At::Refusing]);
     let error = world.propose(&client).unwrap_err();
@@ -218,11 +230,11 @@ fn client_without_majority_names_each_cluster() {
 }
 
 #[test]
-fn dead_node_in_list_does_not_delay_client() {
+fn dead_node_in_list_delays_only_the_first_call() {
     for (list, delay_ms) in [
-        (&[OWN, OWN, At::Silent][..], 0),
+        (&[OWN, OWN, At::Silent][..], 125),
         (&[OWN, At::Refusing, At::Refusing], 0),
-        (&[At::LeaderOfAll(OURS), At::Silent], 50),
+        (&[At::LeaderOfAll(OURS), At::Silent], 175),
         // The list is outdated, or the only node that answers is foreign.
         (&[OWN, At::Silent, At::Silent], 500),
     ] {

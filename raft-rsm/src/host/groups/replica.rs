@@ -34,6 +34,7 @@ use crate::replica::machine::Machine;
 use crate::replica::raft::AnyRaft;
 use crate::storage::StorageError;
 use crate::storage::backup::OpenSource;
+use crate::storage::birth_time::BirthTime;
 use crate::storage::fs::FileSystem;
 use crate::sync::{Permits, Watch, Watcher, lock};
 use crate::{Identity, Incarnation, Options, Raft, Runtime, StateMachine, Status, StopReason};
@@ -43,6 +44,7 @@ pub(crate) struct Parts {
     pub(crate) identity: Identity,
     pub(crate) address: String,
     pub(crate) log: Arc<SharedLog>,
+    pub(crate) birth_time: Arc<BirthTime>,
     /// A semaphore that limits how many replicas start concurrently. A replica holds one permit while it
     /// starts.
     pub(crate) starting: Arc<Permits>,

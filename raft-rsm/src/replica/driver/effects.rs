@@ -82,6 +82,7 @@ impl Driver {
                     io.send_snapshot(to, transfer, answers, location, freeze, &self.state.options);
                 }
                 Action::SaveBaseline(baseline) => io.save_baseline(baseline),
+                Action::SaveBirthTime(file) => io.save(move || file.store()),
                 Action::Queue(mut work) => {
                     // A damaged snapshot is replaced even if the state has not changed.
                     if let Work::Snapshot { after } = &mut *work

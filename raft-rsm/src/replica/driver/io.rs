@@ -222,13 +222,18 @@ impl Io {
 
     pub(super) fn save_baseline(&self, baseline: Box<Baseline>) {
         if let Some(file) = self.baseline.clone() {
-            // The storage keeps the data directory locked.
-            let storage = Arc::clone(&self.storage);
-            self.tasks.spawn_job(Job::Baseline, move || {
-                file.store(&baseline);
-                drop(storage);
-            });
+            self.save(move || file.store(&baseline));
         }
+    }
+
+    /// Writes a file beside the log.
+    pub(super) fn save(&self, write: impl FnOnce() + Send + 'static) {
+        // The storage keeps the data directory locked.
+        let storage = Arc::clone(&self.storage);
+        self.tasks.spawn_job(Job::Baseline, move || {
+            write();
+            drop(storage);
+        });
     }
 
     pub(super) fn send(&self, packet: Packet) {

@@ -20,7 +20,7 @@ use self::estimate::Estimate;
 /// The clock of a leader starts when all entries of earlier terms are applied. Before that, the log
 /// may contain entries with later stamps, so the leader does not know the log time. After the start,
 /// the log time advances with the leader's own clock.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LogClock {
     /// The moment at which this `LogClock` started: the term, the log time, and the time on the leader's own
     /// clock. `None` before the start.
@@ -72,14 +72,7 @@ struct Anchor {
 
 impl LogClock {
     pub(crate) fn new(options: &raft_core::Options) -> LogClock {
-        LogClock {
-            anchor: None,
-            estimate: Estimate::new(options),
-            told: Duration::ZERO,
-            due: None,
-            ticked_at: None,
-            disturbed_at: None,
-        }
+        LogClock { estimate: Estimate::new(options), ..LogClock::default() }
     }
 
     /// Records a message which shows that `term` has a leader. On a follower, this is a message from the

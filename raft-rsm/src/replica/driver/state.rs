@@ -20,6 +20,7 @@ use crate::replica::snapshot_transfer::sending::Answers;
 use crate::replica::wait::Wait;
 use crate::status::Refused;
 use crate::storage::baseline::Baseline;
+use crate::storage::birth_time::BirthTime;
 use crate::{versions, witness};
 
 /// The core, and the related state. This struct is plain data, so a test can give it to any part of the
@@ -110,6 +111,8 @@ pub(super) enum Action {
     },
     /// Replace the file of the baseline. There is no result.
     SaveBaseline(Box<Baseline>),
+    /// Call [`BirthTime::store`]. There is no result.
+    SaveBirthTime(Arc<BirthTime>),
     /// Queue work for the applier.
     Queue(Box<Work>),
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
+use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta, Write};
 
 use super::diagnosis::{close, open_checked, open_files, read_whole};
 use crate::error::{StartError, with_causes};
@@ -15,6 +15,7 @@ use crate::replica::driver::{StateLocation, was_member};
 use crate::replica::machine::Machine;
 use crate::runtime::{Job, Unfinished};
 use crate::storage::data_dir::STATE;
+use crate::storage::own::no_change;
 use crate::storage::{Evidence, ReplicaFiles, StateFolder, StorageError, has_stub, store_stub};
 use crate::{ClusterId, Runtime, Storage};
 
@@ -70,7 +71,8 @@ impl Loaded {
         // `cut_off_at` checks whether a recovery has removed the bookmark's entry from the log. A log under
         // repair is left out of this check. A repair also removes entries, but the leader sends those again, so
         // the bookmark must stay where it is.
-        let whole_log = lost.is_none().then(|| log.clone());
+        let is_compacted = log.start.last.index > LogIndex::ZERO;
+        let whole_log = (lost.is_none() && is_compacted).then(|| log.clone());
         let had = lost.unwrap_or_default().index.max(log.terms.last().index);
         let own_folder = folder.clone().filter(|_| location == StateLocation::Folder);
         let work = move || {
@@ -107,6 +109,21 @@ impl Loaded {
             Unusable::Other(error) => error,
         })?;
         if let Some(bookmark) = &bookmark {
+            if let Some(stub) =
+                bookmark.stub_after_recovery(log, &clusters).filter(|_| lost.is_none())
+            {
+                *log = compact(&for_stub, stub, runtime).await?;
+                let machine = StartingMachine::new(machine);
+                return Box::pin(Loaded::open(
+                    machine,
+                    own_version,
+                    &for_stub,
+                    files,
+                    runtime,
+                    (log, lost),
+                ))
+                .await;
+            }
             let may_be_ahead = may_be_ahead || bookmark.awaits_log(&clusters);
             let awaited = if may_be_ahead { Some(bookmark.meta.last) } else { lost };
             let checked = bookmark.check(log, awaited, &clusters);
@@ -153,6 +170,21 @@ async fn complete_installation(
         Err(error) => return Err(error.into()),
     }
     Ok(machine)
+}
+
+/// Stores `stub`, and returns the log without the entries that it covers.
+async fn compact(
+    storage: &Arc<dyn Storage>,
+    stub: SnapshotMeta,
+    runtime: &dyn Runtime,
+) -> Result<Restored, StorageError> {
+    let (for_job, meta) = (Arc::clone(storage), stub.clone());
+    Job::OpenDatabase
+        .run(runtime, move || store_stub(&*for_job, meta))
+        .await
+        .map_err(unfinished)??;
+    storage.write(Write { compact: Some(stub), ..no_change() }).await?;
+    storage.load().await
 }
 
 fn unfinished(why: Unfinished) -> StorageError {

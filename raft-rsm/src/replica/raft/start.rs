@@ -16,10 +16,11 @@ use super::rebuild::check_rebuild;
 use super::{AnyRaft, Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::grace::{Grace, warn_if};
+use crate::identity::GroupId;
 use crate::options::Options;
 use crate::program::{Program, has_entries};
 use crate::replica::backups::Backups;
-use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, was_member};
+use crate::replica::driver::{Driver, Hosting, Io, Parts, Stored, Suspicion, was_member};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::{Batch, Completion};
 use crate::replica::machine::Machine;
@@ -31,6 +32,7 @@ use crate::replica::worker::{Worker, WorkerHandle};
 use crate::runtime::Job;
 use crate::storage::StorageError;
 use crate::storage::baseline::BaselineFile;
+use crate::storage::birth_time::BirthTime;
 use crate::storage::export::STEP_BYTES;
 use crate::sync::Watcher;
 use crate::user_types::shape::CommandShapes;
@@ -49,6 +51,8 @@ pub(crate) struct Starting {
     hosting: Option<Box<dyn Hosting>>,
     /// See [`Stored::known_voter`].
     pub(crate) known_voter: Option<(NodeId, Incarnation)>,
+    /// A host sets this. A single node reads its own file.
+    pub(crate) suspicion: Option<Suspicion>,
     /// `None` once the driver has taken it.
     stop: Option<StopGuard>,
 }
@@ -88,6 +92,7 @@ impl Starting {
             own_worker: None,
             hosting,
             known_voter: None,
+            suspicion: None,
             stop,
         })
     }
@@ -167,6 +172,8 @@ impl Starting {
         let (mut restored, lost) = storage.load_partial().await?;
         witness::check_role(restored.incarnation, options.witness).map_err(StartError::Options)?;
         let mut baseline = files.baseline().map(Arc::new);
+        // Only a node with a connector can verify its start.
+        let directory = baseline.clone().filter(|_| connector.is_some());
         if options.witness {
             // A witness has no responses to compare. It may still share its options with the full nodes.
             baseline = None;
@@ -222,6 +229,20 @@ impl Starting {
         core.seed ^= runtime.random();
         let was_member = was_member(core.id, &restored);
         let mut node = Node::new(core, restored)?;
+        if let Some(it) = directory {
+            let own = node.incarnation();
+            // The storage keeps the data directory locked.
+            let storage = Arc::clone(&storage);
+            let open = move || {
+                (
+                    BirthTime::open(Arc::clone(&it.fs), it.dir.clone(), own, vec![GroupId(0)]),
+                    storage,
+                )
+            };
+            let opened =
+                Job::Baseline.run(&*runtime, open).await.map_err(|_| StorageError::Stopped)?;
+            self.suspicion = Some(Suspicion::new(opened.0, GroupId(0)));
+        }
         if let Some(last) = lost {
             node.set_lost(last);
         }
@@ -262,6 +283,7 @@ impl Starting {
             free_bytes,
             was_member,
             known_voter: self.known_voter,
+            suspicion: self.suspicion.take(),
             program: compared.filter(Program::is_identifiable).map(Arc::new),
             scrub_pace: shared_limits.as_ref().map(|it| Arc::clone(&it.scrub_pace)),
             check_budget: shared_limits.as_ref().map(|it| Arc::clone(&it.check_budget)),

@@ -63,8 +63,7 @@ fn is_sole_founder(status: &Status, own: Identity) -> bool {
     let members = &status.configuration;
     let listed = Cluster::new(members.voters().iter().map(|it| (it.id, it.address.as_str())));
     all_members(members).count() == 1
-        && (founding_id(members) == own.cluster
-            || listed.is_ok_and(|it| it.default_id() == own.cluster))
+        && (founding_id(members) == own.cluster || listed.is_ok_and(|it| own.cluster.is_of(&it)))
 }
 
 impl Automatic {

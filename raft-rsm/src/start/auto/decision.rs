@@ -7,7 +7,11 @@ use crate::error::{Cause, Reason};
 use crate::identity::hash;
 use crate::program::{Program, has_entries};
 use crate::replica::program_match::ProgramMatch;
+use crate::storage::consent::Consent;
 use crate::{Cluster, ClusterId, Incarnation, Status, witness};
+
+const INIT: &str = "an operator: no listed node has data; if the cluster is new, run `raftctl init --data DIR` for one \
+                    node; otherwise mount the volumes, and restart the nodes";
 
 /// The deciding node's own identity and settings.
 pub(super) struct Own<'a> {
@@ -19,13 +23,16 @@ pub(super) struct Own<'a> {
     pub(super) program: &'a Program,
     /// The only cluster that the node may join. If this is set, the node founds no cluster.
     pub(super) pinned: Option<ClusterId>,
+    pub(super) consent: &'a Consent,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     /// The node belongs to this cluster, and its log begins with this configuration.
     Join(ClusterId, Configuration),
-    /// All listed nodes are empty, and this node must found the cluster, with this first configuration.
+    /// All listed nodes are empty and may found a cluster, so this node must store its first configuration.
+    Agree(Configuration),
+    /// All listed nodes have stored this first configuration, and this node must found the cluster.
     Found(Configuration),
     /// The node stays empty for now. The text says what it is waiting for.
     Wait(String),
@@ -50,14 +57,14 @@ impl Own<'_> {
             let member = status.configuration.member(self.id);
             if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
                 // The node may begin its log only with the cluster's first configuration, but `status` could
-                // hold a later, uncommitted configuration. So the node rebuilds the first
-                // configuration from the listed nodes, and checks the result against the cluster id. If the
-                // check fails, the node starts without members, and gets them from the leader.
-                let voters = status.configuration.voters();
-                let first =
-                    self.listed(|id| voters.iter().find(|voter| voter.id == id)?.incarnation);
-                let first = first.filter(|first| founding_id(first) == cluster);
-                return Decision::Join(cluster, first.unwrap_or_default());
+                // hold a later, uncommitted one. Only the first one hashes to the cluster id. Without it, the
+                // node starts without members, and gets them from the leader.
+                let mut known = self.consent.first().into_iter().chain([&status.configuration]);
+                let is_first = |it: &&Configuration| {
+                    founding_id(it) == cluster && it.is_voter_as(self.id, self.incarnation)
+                };
+                let voters = known.find(is_first).map_or_default(|it| it.voters().to_vec());
+                return Decision::Join(cluster, Configuration::of_members(voters, [], []));
             }
         }
         if self.running(poll).next().is_some() {
@@ -66,7 +73,7 @@ impl Own<'_> {
                 Err(text) => Decision::Wait(text),
             };
         }
-        self.first_configuration(poll).map_or_else(Decision::Wait, Decision::Found)
+        self.found(poll).unwrap_or_else(Decision::Wait)
     }
 
     /// Returns the reason to wait, if the programs of the nodes do not fit together.
@@ -111,7 +118,7 @@ impl Own<'_> {
         let own_cluster = clusters.next();
         if let Some((one, other)) = own_cluster.zip(clusters.find(|c| Some(*c) != own_cluster)) {
             return Err(format!(
-                "a choice between the clusters {one} and {other}, which both have node {id} at this address; stop the wrong nodes, or pin the cluster id"
+                "a choice between the clusters {one} and {other}, which both have node {id} at this address; stop the wrong nodes, or set the cluster id"
             ));
         }
         let leaders = self.running(poll).filter(|(cluster, status)| {
@@ -148,9 +155,8 @@ impl Own<'_> {
         }
     }
 
-    /// Returns the first configuration if this node may found a cluster. The error says what the
-    /// node waits for.
-    fn first_configuration(&self, poll: &Poll) -> Result<Configuration, String> {
+    /// Returns this node's next step towards a new cluster. The error says what the node waits for.
+    fn found(&self, poll: &Poll) -> Result<Decision, String> {
         let id = self.id;
         let all = || self.describe(poll, |_| true);
         if let Some(pinned) = self.pinned {
@@ -159,39 +165,52 @@ impl Own<'_> {
         let Some(listed) = self.list.address(id) else {
             return Err(format!("a node with data, since node {id} is not listed ({})", all()));
         };
-        if self.address_of_rival(poll).is_some() || !self.is_at(listed, poll) {
-            return Err(format!("its own answer at {listed}, where the list has node {id}"));
-        }
+        let is_misplaced = self.address_of_rival(poll).is_some() || !self.is_at(listed, poll);
+        let misplaced = || format!("its own answer at {listed}, where the list has node {id}");
         // A node that does not answer never counts as empty: it may have the only copy of the data.
         let is_ready = |answer: &Answer| match answer {
             Answer::Empty(empty) => empty.list == self.list.default_id() && empty.pinned.is_none(),
             Answer::Silent(_) | Answer::Running(..) => false,
         };
-        let first = self.listed(|member| match &poll.get(&member)?.1 {
-            _ if member == id => Some(self.incarnation),
-            answer @ Answer::Empty(empty) if is_ready(answer) => Some(empty.incarnation),
-            Answer::Empty(_) | Answer::Silent(_) | Answer::Running(..) => None,
-        });
-        let first = first.ok_or_else(|| {
+        let founder = |(member, address)| {
+            let (incarnation, consent) = match &poll.get(&member)?.1 {
+                _ if member == id => (self.incarnation, self.consent),
+                answer @ Answer::Empty(it) if is_ready(answer) => (it.incarnation, &it.consent),
+                Answer::Empty(_) | Answer::Silent(_) | Answer::Running(..) => return None,
+            };
+            Some((Member::of_incarnation(member, incarnation, address), consent))
+        };
+        let founders: Option<(Vec<_>, Vec<_>)> = self.list.addresses().map(founder).collect();
+        let (voters, consents) = founders.ok_or_else(|| {
             let missing = self.describe(poll, |answer| !is_ready(answer));
-            format!("a node with data, or for all listed nodes to found a cluster ({missing})")
+            match is_misplaced {
+                true => misplaced(),
+                false => format!(
+                    "a node with data, or for all listed nodes to found a cluster ({missing})"
+                ),
+            }
         })?;
-        let witnesses = first.voters().iter().filter(|it| witness::is_witness(it)).map(|it| it.id);
-        witness::check_voters(&Vec::from_iter(witnesses), first.voters().len())
+        let witnesses = voters.iter().filter(|it| witness::is_witness(it)).map(|it| it.id);
+        witness::check_voters(&Vec::from_iter(witnesses), voters.len())
             .map_err(|problem| format!("an operator: {problem}"))?;
+        let first = Configuration::of_members(voters, [], []);
+        let agrees = |consent: &&Consent| consent.first() == Some(&first);
+        if !self.list.is_loopback() && !consents.iter().any(|it| agrees(it) || **it == Consent::Any)
+        {
+            return Err(if is_misplaced { misplaced() } else { INIT.to_owned() });
+        }
+        if !agrees(&self.consent) {
+            return Ok(Decision::Agree(first));
+        }
         // Only the first listed voter founds the cluster. With several founders, the nodes could split
         // between two clusters.
-        match first.voters().first().filter(|founder| founder.id != id) {
-            Some(founder) => Err(format!("node {} to found the cluster", founder.id)),
-            None => Ok(first),
+        let late = first.voters().iter().zip(&consents).find(|(_, it)| !agrees(it));
+        let founder = first.voters().first().filter(|it| it.id != id);
+        match late.map(|(voter, _)| voter).or(founder) {
+            _ if is_misplaced => Err(misplaced()),
+            Some(awaited) => Err(format!("node {} to found the cluster", awaited.id)),
+            None => Ok(Decision::Found(first)),
         }
-    }
-
-    /// Returns the listed nodes as voters, if all their incarnations are known.
-    fn listed(&self, incarnation: impl Fn(NodeId) -> Option<Incarnation>) -> Option<Configuration> {
-        let named = |(id, address)| Some(Member::of_incarnation(id, incarnation(id)?, address));
-        let voters: Option<Vec<_>> = self.list.addresses().map(named).collect();
-        Some(Configuration::of_members(voters?, [], []))
     }
 
     /// Returns the other nodes that have data. If a cluster is pinned, nodes of other clusters are left out.

@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 use super::decision::Own;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::program::Program;
+use crate::storage::consent::Consent;
 use crate::sync::lock;
 use crate::transport::{Inbox, Packet, Reply, Service};
 use crate::versions::{FIRST, Since};
 use crate::{ClusterId, Incarnation, Principal};
 
 /// The latest form of [`Empty`].
-pub(super) const FORM: u32 = 2;
+pub(super) const FORM: u32 = 3;
 
 /// The body of a [`Kind::IsEmpty`] request.
 #[derive(Serialize, Deserialize)]
@@ -33,8 +34,10 @@ pub(super) struct Empty {
     pub(super) list: ClusterId,
     /// The only cluster that the answering node is allowed to join, if it is pinned to one.
     pub(super) pinned: Option<ClusterId>,
-    #[serde(with = "Since::<FORM>")]
+    #[serde(with = "Since::<2>")]
     pub(super) program: Option<Box<Program>>,
+    #[serde(with = "Since::<FORM>")]
+    pub(super) consent: Consent,
 }
 
 impl Empty {
@@ -44,6 +47,7 @@ impl Empty {
             list: own.list.default_id(),
             pinned: own.pinned,
             program: own.program.reported_at(FIRST, 0),
+            consent: own.consent.clone(),
         }
     }
 }
@@ -69,6 +73,10 @@ impl EmptyNode {
 
     pub(super) fn set_waits_for(&self, text: &str) {
         text.clone_into(&mut lock(&self.state).waits_for);
+    }
+
+    pub(super) fn set_consent(&self, consent: &Consent) {
+        lock(&self.state).answer.iter_mut().for_each(|it| it.consent.clone_from(consent));
     }
 
     /// Returns how many questions from a founder this node has answered. Call this before asking the other
@@ -127,8 +135,13 @@ impl Inbox for EmptyNode {
 mod tests {
     use super::*;
 
-    const EMPTY: Empty =
-        Empty { incarnation: Incarnation(7), list: ClusterId(8), pinned: None, program: None };
+    const EMPTY: Empty = Empty {
+        incarnation: Incarnation(7),
+        list: ClusterId(8),
+        pinned: None,
+        program: None,
+        consent: Consent::Missing,
+    };
 
     fn ask(node: &EmptyNode, founds: bool) -> Option<Empty> {
         node.answer(&protocol::encode_request(Kind::IsEmpty, Some(&Question { founds })).unwrap())

@@ -17,6 +17,7 @@ use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
 use crate::grace::Grace;
 use crate::replica::wait::WaitKind;
+use crate::storage::consent::Consent;
 use crate::transport::request::identify;
 use crate::versions::FIRST;
 use crate::{Identity, MembershipError, Raft, Status};
@@ -51,6 +52,7 @@ impl Automatic {
             list: &self.cluster,
             program: &self.program,
             pinned: Some(identity.cluster),
+            consent: &Consent::Missing,
         }
     }
 
@@ -170,7 +172,15 @@ mod tests {
         let id = NodeId(2);
         let incarnation = Incarnation(20);
         let program = &Default::default();
-        check(&Own { id, incarnation, address: None, list: &list, program, pinned: None });
+        check(&Own {
+            id,
+            incarnation,
+            address: None,
+            list: &list,
+            program,
+            pinned: None,
+            consent: &Consent::Missing,
+        });
     }
 
     #[test]

@@ -6,10 +6,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raft_core::{Incarnation, Member, NodeId};
 
-use super::empty::Question;
+use super::empty::{FORM, Question};
 use super::*;
 use crate::codec::protocol::{self, Kind};
 use crate::runtime::ThreadRuntime;
+use crate::storage::fs::StdFileSystem;
 use crate::testing::status::new_status;
 use crate::transport::{BindError, CallError, Connector, IdentifyError, Reply, Service};
 use crate::{Status, Transport, block_on};
@@ -39,14 +40,13 @@ impl Connector for Scripted {
         }
         Ok(match (self.script)(self.polls.load(Ordering::Relaxed)) {
             Other::Empty(incarnation) => {
+                let consent = Consent::Only(first(10, incarnation));
                 let incarnation = Incarnation(incarnation);
                 let list = list().default_id();
-                protocol::encode_response(Ok(&Empty {
-                    incarnation,
-                    list,
-                    pinned: None,
-                    program: None,
-                }))
+                protocol::encode_response_in(
+                    FORM,
+                    Ok(&Empty { consent, incarnation, list, pinned: None, program: None }),
+                )
             }
             Other::Running(first) => {
                 let status = new_status(to, Configuration::default());
@@ -111,6 +111,7 @@ fn chooses(
         list: &cluster,
         program,
         pinned: None,
+        consent: &Consent::Missing,
     };
     let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
     let node = Arc::clone(&empty);
@@ -123,7 +124,10 @@ fn chooses(
         ports: Arc::new(Scripted { other, polls: Arc::default(), script }),
         runtime: Arc::new(ThreadRuntime::new()),
     };
-    block_on(automatic.find_cluster(&own, &empty, &drop)).1
+    let dir = tempfile::tempdir().unwrap();
+    let options = FileStorageOptions::new(dir.path(), None, id);
+    let env = Env::new(options, Arc::new(StdFileSystem), Arc::clone(&automatic.runtime));
+    block_on(automatic.find_cluster(&env, &own, &empty, &drop)).unwrap().1
 }
 
 #[test]

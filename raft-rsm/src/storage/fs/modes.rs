@@ -13,6 +13,13 @@ const FILE_MODE: u32 = 0o600;
 #[cfg(unix)]
 const DIR_MODE: u32 = 0o700;
 
+/// The error for a directory that stays open to all users, who could thus replace the files in it.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "all users may replace the files in it, and it belongs to another user; give it to this user with `chown`, or use a folder in it"
+)]
+pub(in super::super) struct OpenToAll;
+
 /// Opens a file with `options` that may create it.
 pub(in super::super) fn create_file(
     path: &Path,
@@ -47,12 +54,21 @@ fn undo_umask(path: &Path, mode: u32) {
 #[cfg(unix)]
 pub(super) fn make_private(path: &Path) -> io::Result<bool> {
     const GROUP_AND_OTHERS: u32 = 0o077;
+    const OTHERS_WRITE: u32 = 0o002;
+    const STICKY: u32 = 0o1000;
+    const SET_GROUP: u32 = 0o2000;
     let found = fs::symlink_metadata(path)?;
     let mode = found.permissions().mode() & 0o7777;
     if found.is_symlink() || mode & GROUP_AND_OTHERS == 0 {
         return Ok(false);
     }
-    fs::set_permissions(path, fs::Permissions::from_mode(mode & !GROUP_AND_OTHERS)).map(|()| true)
+    // The sticky bit protects the files. The `fsGroup` of Kubernetes sets the bit for the group, on a volume that
+    // only one pod sees.
+    let is_open = found.is_dir() && mode & (STICKY | SET_GROUP | OTHERS_WRITE) == OTHERS_WRITE;
+    match fs::set_permissions(path, fs::Permissions::from_mode(mode & !GROUP_AND_OTHERS)) {
+        Err(error) if is_open => Err(io::Error::new(error.kind(), OpenToAll)),
+        changed => changed.map(|()| true),
+    }
 }
 
 #[cfg(not(unix))]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use raft_core::{Configuration, Entries, HardState, Incarnation, Term, Write, WriteId};
 
+use super::super::birth_time::BIRTH_TIME;
 use super::super::data_dir::{
     DAMAGED, IDENTITY, LOG, Owner, SNAPSHOTS, STATE, SYNC_MARKER, check_belongs, create_dirs,
     is_clutter, read_identity, refuse_unknown, rename_durably, take_lock, write_owner,
@@ -104,8 +105,10 @@ impl Found {
             }
             (None, Some(_)) => Err(StorageError::refused(path, WITHOUT_DATA)),
             (None, None) => {
-                let others: Vec<_> =
-                    names.into_iter().filter(|name| name != FOLDER && name != SERVICE).collect();
+                let others: Vec<_> = names
+                    .into_iter()
+                    .filter(|name| ![FOLDER, SERVICE, BIRTH_TIME].contains(&name.as_str()))
+                    .collect();
                 refuse_unknown(path, &others, false)?;
                 // The factory has found no storage in the folder. If the folder has files nevertheless, the
                 // start is refused, because creating a new storage would delete these files.
@@ -200,7 +203,7 @@ impl OwnDir {
     }
 }
 
-pub(super) fn no_change() -> Write {
+pub(crate) fn no_change() -> Write {
     Write { id: WriteId(0), reset: None, compact: None, entries: Entries::new(), hard_state: None }
 }
 
@@ -300,7 +303,8 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
         // A directory that lacks the file `own-storage` is refused if it has unknown files. These files might
         // belong to a `FileStorage` that has lost its file `identity`. If the node started, `tidy` would
         // remove them as leftovers of an import.
-        let is_ours = |name: &str| [FOLDER, STATE, OWNER_TEMPORARY, SERVICE].contains(&name);
+        let is_ours =
+            |name: &str| [FOLDER, STATE, OWNER_TEMPORARY, SERVICE, BIRTH_TIME].contains(&name);
         let others: Vec<_> = names.iter().filter(|name| !is_ours(name)).cloned().collect();
         refuse_unknown(path, &others, false)?;
     }
@@ -309,7 +313,7 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
     // An earlier process may have been killed before its last rename was durable.
     env.fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
     create_dirs(&*env.fs, &folder(env))?;
-    protect_node(&*env.fs, path, &[FOLDER, OWNER, OWNER_TEMPORARY, OWNER_CHANGED]);
+    protect_node(&*env.fs, path, &[FOLDER, OWNER, OWNER_TEMPORARY, OWNER_CHANGED])?;
     Ok(Locked { lock, names, owner })
 }
 

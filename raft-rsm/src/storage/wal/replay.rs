@@ -33,6 +33,8 @@ const PADDED_FILES_MAX: usize = 32;
 pub(in super::super) struct Replay {
     /// The numbers of all segments in the directory.
     pub(super) numbers: Vec<u64>,
+    /// The segments before this number are leftovers, and were not read.
+    pub(super) first: u64,
     /// The segments that have intact records.
     pub(in super::super) files: Vec<DataFile>,
     pub(super) marker: Option<SyncMarker>,
@@ -119,7 +121,33 @@ impl Tail {
 
 impl Replay {
     /// Reads the log in `dir`. Damage does not cause an error, but is stored in [`Replay::damage`].
+    ///
+    /// A copy in several passes keeps segments that the node has compacted and removed in between. They do not fit
+    /// to the later ones. But if those are a whole log, nothing is lost, so the earlier ones are left out.
     pub(in super::super) fn read(
+        fs: &dyn FileSystem,
+        dir: &Path,
+        owner: &Owner,
+    ) -> Result<Replay, StorageError> {
+        let all = Replay::read_from(0, fs, dir, owner)?;
+        let mut next = all.segment_after_damage();
+        while let Some(first) = next {
+            let later = Replay::read_from(first, fs, dir, owner)?;
+            if later.damage.is_none() {
+                return Ok(later);
+            }
+            next = later.segment_after_damage();
+        }
+        Ok(all)
+    }
+
+    fn segment_after_damage(&self) -> Option<u64> {
+        let read = self.damage.as_ref().and(self.tail.as_ref())?.last.segment;
+        self.numbers.iter().copied().find(|number| *number > read)
+    }
+
+    fn read_from(
+        first: u64,
         fs: &dyn FileSystem,
         dir: &Path,
         owner: &Owner,
@@ -127,7 +155,7 @@ impl Replay {
         let marker = SyncMarker::read(fs, dir, owner.identity.incarnation)?;
         let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
         let numbers = names.iter().filter_map(|name| segment::number(name)).collect();
-        let mut replay = Replay { numbers, marker, ..Replay::default() };
+        let mut replay = Replay { numbers, first, marker, ..Replay::default() };
         match replay.segments(fs, dir, owner) {
             Err(StorageError::Damaged { path, offset, mut problem }) => {
                 if let Some(last) = replay.state.as_ref().map(|state| state.terms.last()) {
@@ -173,7 +201,8 @@ impl Replay {
         dir: &Path,
         owner: &Owner,
     ) -> Result<(), StorageError> {
-        for number in self.numbers.clone() {
+        let first = self.first;
+        for number in self.numbers.clone().into_iter().filter(|it| *it >= first) {
             let expected = self.tail.as_ref().map_or(number, |tail| tail.last.segment + 1);
             let path = segment::path(dir, expected);
             if number != expected {

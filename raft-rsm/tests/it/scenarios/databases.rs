@@ -140,7 +140,7 @@ fn member_that_never_starts_causes_no_whole_snapshot() {
         harness.crash(NodeId(3));
         let leader = harness.one_leader().await;
         assert_eq!(harness.write(leader, 50).await, STUB_BYTES);
-        assert_eq!(harness.status(leader).version, 0);
+        assert_eq!(harness.status(leader).version, 2);
     });
 }
 

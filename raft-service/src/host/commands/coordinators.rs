@@ -11,24 +11,21 @@ use raft_rsm::NodeId;
 use raft_rsm::host::{GroupError, GroupId, GroupStatus, HostClient};
 use raft_rsm::raft_core::EntryId;
 
-/// The coordinators among the groups of a backup, as they were before its first copy.
-pub(super) struct Coordinators<'a> {
+/// All coordinators, as they were before the first copy. One that the backup lacks may still move data between its groups.
+pub(super) struct Coordinators {
     /// The names of the coordinating machines of each host that has any.
     machines: BTreeMap<NodeId, Vec<String>>,
-    /// The groups of the backup, or `None` for all.
-    groups: Option<&'a [GroupId]>,
     log_ends: BTreeMap<GroupId, EntryId>,
 }
 
-impl<'a> Coordinators<'a> {
+impl Coordinators {
     pub(super) async fn find(
         client: &HostClient,
         survey: &Survey,
-        groups: Option<&'a [GroupId]>,
-    ) -> Result<Coordinators<'a>, GroupError> {
+    ) -> Result<Coordinators, GroupError> {
         let hosts = survey.statuses().filter(|host| !host.coordinators.is_empty());
         let machines = hosts.map(|host| (host.id, host.coordinators.clone())).collect();
-        let mut found = Coordinators { machines, groups, log_ends: BTreeMap::new() };
+        let mut found = Coordinators { machines, log_ends: BTreeMap::new() };
         found.log_ends = found.log_ends_now(client).await?;
         Ok(found)
     }
@@ -51,9 +48,7 @@ impl<'a> Coordinators<'a> {
         let mut ends = BTreeMap::new();
         for (host, machines) in &self.machines {
             let note = |it: GroupStatus| {
-                if machines.contains(&it.machine)
-                    && self.groups.is_none_or(|ids| ids.contains(&it.id))
-                {
+                if machines.contains(&it.machine) {
                     let end = ends.entry(it.id).or_insert(it.last);
                     *end = it.last.max(*end);
                 }

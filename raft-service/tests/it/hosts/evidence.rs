@@ -103,7 +103,8 @@ fn backup_of_a_stopped_host_fails_while_others_are_ahead() {
     hosts.raftctl("inspect --data all --json").json();
     hosts.raftctl("inspect --data one --json").json();
     hosts.kill_all();
-    hosts.json("backup --data node3 --to last");
+    hosts.fails("backup --data node3 --to last", 1, "no leader of group 1 answers");
+    hosts.raftctl("inspect --data last --json").json();
 }
 
 #[test]

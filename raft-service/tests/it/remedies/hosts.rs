@@ -41,7 +41,7 @@ fn host_starts_with_the_options_that_errors_name() {
     refuses(&hosts, &format!("--id 1{own} --auto"), "leave it out");
     refuses(&hosts, &format!("--id 1{own} --data absent"), "check --data");
     refuses(&hosts, &format!("--id 1{own} --data ."), "but no shared log; check the path");
-    refuses(&hosts, "--id 1", "the pinned cluster id");
+    refuses(&hosts, "--id 1", "the given cluster id");
     let without_host = format!("--id 1{own} --cluster 2={}", hosts.address(1));
     refuses(&hosts, &without_host, "add it as 1=HOST:PORT");
     hosts.start_host(1, &own);

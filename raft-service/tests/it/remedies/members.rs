@@ -108,7 +108,7 @@ fn node_between_two_clusters_joins_the_chosen_one() {
     let start_undecided = |site: &mut ProcessCluster| {
         site.wipe(3);
         site.launch(3, "--auto");
-        site.node(3).logs(&["stop the wrong nodes, or pin the cluster id"]);
+        site.node(3).logs(&["stop the wrong nodes, or set the cluster id"]);
     };
 
     start_undecided(&mut site);

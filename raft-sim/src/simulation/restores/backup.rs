@@ -14,7 +14,7 @@ use raft_rsm::storage::{Inspection, Recovery, StorageError};
 use raft_rsm::{Client, ClientOptions, Status, with_causes};
 
 use super::Found;
-use crate::cluster::{AnyCluster, CLUSTER};
+use crate::cluster::AnyCluster;
 use crate::disk::Disk;
 use crate::event::{Crash, Event};
 use crate::expected_errors::is_database_unfit_for_backup;
@@ -205,7 +205,7 @@ impl Backup {
     ) -> Result<Vec<Event>, Found> {
         let disk = cluster.disk(node);
         disk.cut_within_work(u32::try_from(random.index(100)).unwrap_or(0), Crash::PowerLost);
-        let mut attempt = || self.restore_on(&disk, node, wall_time, random.next());
+        let mut attempt = || self.restore_on(cluster, node, wall_time, random.next());
         let mut restored = attempt();
         if disk.was_cut().is_some() {
             disk.wipe();
@@ -240,11 +240,12 @@ impl Backup {
 
     fn restore_on(
         &self,
-        disk: &Disk,
+        cluster: &AnyCluster,
         node: NodeId,
         wall_time: Duration,
         seed: u64,
     ) -> Result<Vec<Event>, Box<dyn std::error::Error>> {
+        let disk = &cluster.disk(node);
         let members = format!("{node}=restored:1").parse()?;
         let recover = self.open_on(disk, wall_time, seed)?.begin_cluster_as(node, &members);
         recover.now_or_never().ok_or("the recovery waits")??;
@@ -255,6 +256,7 @@ impl Backup {
         }
 
         let found = copy(&files_of(disk), Disk::new(Random::new(0)).mount())?;
+        cluster.set_cluster_id(found.identity.cluster);
         let start = found.state.as_ref().ok_or("it has no log")?.start.last;
         let entries = found.entries(start.index.next(), found.last().index, usize::MAX)?;
         let id = WriteId(0);
@@ -308,8 +310,7 @@ fn disk_with(files: &Files) -> Result<Arc<dyn FileSystem>, StorageError> {
     Ok(source)
 }
 
-/// Returns the runtime for the operator's recovery tool. The recovery uses the runtime's first random number
-/// as the new cluster id. So this runtime first returns the id that the simulated nodes expect.
+/// Returns the runtime for the operator's recovery tool.
 fn tool_runtime(wall_time: Duration, seed: u64) -> Arc<Inline> {
-    Inline::new(wall_time, CLUSTER.0, seed)
+    Inline::new(wall_time, !seed, seed)
 }

@@ -100,8 +100,9 @@ fn wrong_founder_stays_out_and_leaves_its_directory() {
     for kind in [Kind::Files, Kind::OwnStorage] {
         let mut site = Site::stopped(kind, 3, |_| Apples::default());
         let mut wrong = site.for_program(|_| Pears::default());
+        site.begin(1, Begin::Anew);
         wrong.begin(2, Begin::Anew);
-        [1, 3].into_iter().for_each(|id| site.begin(id, Begin::Anew));
+        site.begin(3, Begin::Anew);
         site.propose_at(1, &());
         await_both_names(&wrong, 2);
         wrong.stop(2);

@@ -160,7 +160,7 @@ fn failed_calls_of_a_follower_are_logged() {
     let mut site = stopped(members(3), move |_, options| options.own_transport(hub.clone()));
     site.set_elections(Elections::OnlyBy(2));
     site.set_options(|options| options.request_timeout = Duration::from_secs(1));
-    (2..=3).for_each(|id| site.begin(id, Begin::Anew));
+    (2..=3).for_each(|id| site.begin_by_hand(id, site.list().default_id()));
     wait_until("a warning", || {
         // Node 2 hands over after a slow write, so either node can be the follower.
         let node = site.follower();

@@ -181,7 +181,8 @@ fn settings_that_cannot_work_are_refused_by_name() {
     ];
     for (name, change) in cases {
         let mut site = stopped(members(3), move |_, options| change(options));
-        let error = site.try_start(1).unwrap_err();
+        fs::create_dir(site.path(1)).unwrap();
+        let error = site.serve(1, site.serve_options(1)).unwrap_err();
         assert_matches!(error, ServeError::Unsupported { feature, .. } if feature == name);
         assert_eq!(fs::read_dir(site.path(1)).unwrap().count(), 0);
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::{AsyncReadExt, AsyncWriteExt};
 use raft_rsm::{Access, Begin, Cluster, NodeId, Principal, block_on};
-use test_cluster::assert_fails;
+use test_cluster::{CLUSTER, assert_fails};
 
 use super::pipes::{HANGS, PANICS, Pipes};
 use super::sum::{Sum, Sums, address, members, on_pipes, stopped, sums};
@@ -90,5 +90,6 @@ fn streams_serve_one_node_at_a_time() {
     let streams = Pipes::default().dialler(None);
     let mut site = stopped(members(2), move |_, options| options.streams(streams.clone()));
     site.begin(1, Begin::Anew);
-    assert_fails(site.try_begin(2, Begin::Anew), "create one for each");
+    let joins = site.begin_options(2, Begin::Join).storage(|it| it.cluster = Some(CLUSTER));
+    assert_fails(site.serve(2, joins), "create one for each");
 }

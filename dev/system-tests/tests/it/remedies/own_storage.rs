@@ -107,7 +107,9 @@ fn survivor_with_a_database_is_backed_up_and_restored() {
         }
         assert_fails(Inspection::of(&site.path(1)), "back it up over the network");
         let client = client_on(&site, &pipes);
-        block_on(client.back_up(NodeId(1), &site.path("backup"), |_, _| ())).unwrap();
+        // The node may not have noticed yet that it no longer leads.
+        let backup = block_on(client.back_up(NodeId(1), &site.path("backup"), |_, _| ()));
+        assert!(matches!(backup, Ok(_) | Err(raft_rsm::BackupError::Unconfirmed(_))), "{backup:?}");
         site.stop(1);
         empty(&site.path(1));
         restore(&site.path("backup"), &site.path(1), &members(1));

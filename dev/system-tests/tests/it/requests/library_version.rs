@@ -54,9 +54,9 @@ fn begin_without_node_3<const VERSION: u32>() -> Site<HasDate<VERSION>> {
 }
 
 #[test]
-fn member_that_never_starts_does_not_hold_the_library_back() {
+fn member_that_never_starts_holds_no_version_back() {
     assert_first_command_has_date(&begin_without_node_3::<1>());
     let site = begin_without_node_3::<2>();
     assert_first_command_has_date(&site);
-    assert_eq!(site.leader().status().version, 0, "node 3 may lack version 2 of the machine");
+    assert_eq!(site.leader().status().version, 2);
 }

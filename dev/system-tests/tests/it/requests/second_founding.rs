@@ -56,7 +56,7 @@ fn founder_serves_again_once_the_mistaken_nodes_have_joined() {
     let first = &alone.nodes[&1];
     // The message names the lowest id, so this order shows that both claims have arrived.
     for id in [3, 2] {
-        all.begin(id, Begin::Anew);
+        all.begin_by_hand(id, all.list().default_id());
         let names_it = |text: &String| text.contains(&format!("node {id} of cluster"));
         let text = eventually("the claim", || first.status().waits_for.filter(names_it));
         assert!(text.contains("--init by mistake"), "{text}");

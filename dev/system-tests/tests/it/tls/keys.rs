@@ -120,6 +120,7 @@ fn key_on_streams_fits_any_address_and_keeps_their_roles() {
     site.set_list(cluster.clone());
     for id in [1, 2] {
         fs::create_dir(site.path(id)).unwrap();
+        raft_rsm::init(site.path(id)).unwrap();
         let streams = pipes.server(&address(id), Some(Principal::of_node(NodeId(id))));
         let options = site.serve_options(id).tls(key.clone());
         site.serve(id, options.streams(streams)).unwrap();

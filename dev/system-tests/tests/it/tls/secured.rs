@@ -8,7 +8,9 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::transport::{TcpConnector, Tls, TokioConnector};
 use raft_rsm::{Authorization, Begin, Client, Context, StateMachine, TlsStatus, block_on};
 use rcgen::CertificateParams;
-use test_cluster::{Kind, Site, patient_client, patient_limits, snapshots_of};
+use test_cluster::{
+    CLUSTER, Kind, Site, create_by_hand, patient_client, patient_limits, snapshots_of,
+};
 use test_support::wait_until;
 
 use super::authority::{Authority, certificate};
@@ -96,9 +98,12 @@ impl Secured {
 
     /// Starts or restarts a node.
     pub(super) fn start_with(&mut self, id: u64, tls: impl Into<Option<Tls>>) {
-        let begin = if self.path(id).exists() { Begin::Again } else { Begin::Anew };
+        // A node that the others refuse could not learn the id of their cluster.
+        if !self.path(id).exists() {
+            create_by_hand(&self.path(id), raft_rsm::NodeId(id), CLUSTER, self.list());
+        }
         self.stop(id);
-        self.set_tls(tls.into()).begin(id, begin);
+        self.set_tls(tls.into()).begin(id, Begin::Again);
     }
 
     /// Starts or restarts a node automatically, with its own certificate.

@@ -67,6 +67,7 @@ fn add(shop: &mut Shop, _: &Context, item: u8) -> u8 {
 /// Runs a node with `machine`, and returns its data directory. Its snapshot lacks the later half of the commands.
 fn data_of<M: StateMachine<Command = u8>>(machine: M) -> TempDir {
     let data = tempfile::tempdir().unwrap();
+    raft_rsm::init(data.path()).unwrap();
     let options = patient(ServeOptions::auto(&members(1), NodeId(1), data.path()));
     // With a record in the log, the trial of an edited program would fail.
     let options = options.options(|options| options.divergence_check_entries = 0);

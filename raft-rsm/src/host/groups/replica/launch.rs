@@ -132,6 +132,8 @@ async fn launch(
         if machine.machine.commits() {
             replica.reach(|it| it.has_database = true);
         }
+        // A copy may be older than a group, whose founder then looks new.
+        options.verify_start |= parts.birth_time.is_copy;
         options.verify_start &= replica.age == Age::Stored;
         if let Some(mut damage) = damage {
             // Release the permit, so that another replica can start. The search for a voter that can send the
@@ -165,6 +167,7 @@ async fn launch(
             Some(OnHost::new(link)),
         )?;
         starting.known_voter = replica.stored.known_voter;
+        starting.suspicion = Some(driver::Suspicion::new(Arc::clone(&parts.birth_time), group));
         let parts =
             driver::Parts { storage, files, transport, connector: Some(connector), runtime };
         starting.launch(machine, parts).await?;

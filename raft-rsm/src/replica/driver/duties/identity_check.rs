@@ -8,6 +8,7 @@
 //! | `sole_voter.rs` | notices that a sole voter has led on an old copy |
 //! | `old_peers.rs` | refuses the peers that are too old |
 //! | `newcomer.rs` | keeps a node without entries away from another service, and from other migrations |
+//! | `suspicion.rs` | remembers across a restart that the node may lack entries |
 //! | `call_schedule.rs` | when a node is asked again |
 
 mod call_schedule;
@@ -18,6 +19,7 @@ mod newcomer;
 mod old_peers;
 mod sole_voter;
 mod start_check;
+mod suspicion;
 
 use std::time::Duration;
 
@@ -30,6 +32,7 @@ use self::old_peers::OldPeers;
 pub(super) use self::sole_voter::votes_alone;
 use self::sole_voter::{DIALED_WITHIN, SoleVoter};
 use self::start_check::StartCheck;
+pub(crate) use self::suspicion::Suspicion;
 use crate::codec::refusal::TOO_OLD;
 use crate::maps::map_of;
 use crate::program::has_entries;
@@ -50,6 +53,8 @@ pub(super) struct IdentityCheck {
     /// Whether the node has led while running on an old copy. If so, it never takes part in Raft again.
     has_forked: bool,
     check: StartCheck,
+    /// `None` if the node has no data directory.
+    suspicion: Option<Suspicion>,
     old_peers: Option<Box<OldPeers>>,
     /// `None` once the node has entries, or if its program has nothing to compare.
     newcomer: Option<Box<Newcomer>>,
@@ -74,7 +79,9 @@ impl IdentityCheck {
     pub(super) fn new(listed: Vec<NodeId>, stored: &Stored, state: &mut State) -> IdentityCheck {
         let node = &state.node;
         let timeout = state.election_timeout();
-        let verifies = state.options.verify_start;
+        let suspicion = stored.suspicion.clone();
+        let verifies =
+            state.options.verify_start || suspicion.as_ref().is_some_and(Suspicion::stands);
         let own = (node.id(), node.incarnation());
         let mut history = History::new(own, stored.was_member);
         if let Some(voter) = stored.known_voter {
@@ -96,6 +103,7 @@ impl IdentityCheck {
             sole_voter,
             has_forked: false,
             check,
+            suspicion,
             old_peers: None,
             newcomer: stored.program.clone().map(|it| Box::new(Newcomer::new(own.0, it))),
             held: None,
@@ -222,13 +230,13 @@ impl IdentityCheck {
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         self.limit_votes(state);
         self.observe(state);
+        self.suspicion.iter_mut().for_each(|it| it.run(self.check.is_verifying(), state));
         self.ask(state);
         self.check.next_deadline().min(self.calls.next_deadline())
     }
 
-    /// Whether the [`StartCheck`] may still ask other nodes.
-    pub(super) fn are_checking(&self) -> bool {
-        !self.check.is_done()
+    pub(super) fn has_work(&self, state: &State) -> bool {
+        !self.check.is_done() || self.suspicion.as_ref().is_some_and(|it| it.has_work(state))
     }
 
     /// Whether this node may lack committed entries. That is the case while it waits for the other nodes'
@@ -308,6 +316,10 @@ impl IdentityCheck {
         let holders = self.check.failed_holders(state.node.last(), state.now);
         let old_peer =
             self.old_peers.as_ref().and_then(|it| it.refused().find(|id| state.is_member(*id)));
+        let way_out = || match self.suspicion.as_ref().filter(|it| it.stands()) {
+            Some(it) => format!("delete {}, and start this node", it.file.path().display()),
+            None => "start this node".to_owned(),
+        };
         let wait = if self.has_forked {
             let text = "an operator: this node has led on an old copy of its data, from the time when it \
                         was the only voter; its writes since its start are not in the cluster; empty its \
@@ -320,15 +332,17 @@ impl IdentityCheck {
             Some(Wait { kind: WaitKind::Verification, text })
         } else if !nodes.is_empty() {
             let text = format!(
-                "other nodes to verify its start: {nodes:?}; start them, or start this node without \
-                 verification if its data is no old copy"
+                "other nodes to verify its start: {nodes:?}; start them, or {} without \
+                 verification if its data is no old copy, or theirs is lost for ever",
+                way_out()
             );
             Some(Wait { kind: WaitKind::Verification, text })
         } else if !holders.is_empty() && state.node.leader().is_none() {
             let holders: Vec<u64> = holders.iter().map(|id| id.0).collect();
             let text = format!(
                 "entries that only failed nodes have: {holders:?}; start these nodes; if their data is lost \
-                 for ever, start this node without verification, which may lose these entries"
+                 for ever, {} without verification, which may lose these entries",
+                way_out()
             );
             Some(Wait { kind: WaitKind::Verification, text })
         } else if self.check.is_waiting() {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use raft_core::{EntryId, Term};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Estimate {
     /// The estimated log time at `contact`.
     time: Duration,
@@ -47,12 +47,9 @@ struct Contact {
 impl Estimate {
     pub(super) fn new(options: &raft_core::Options) -> Estimate {
         Estimate {
-            time: Duration::ZERO,
-            since_append: Duration::ZERO,
-            last: EntryId::ZERO,
-            contact: None,
             heartbeat_interval: options.heartbeat_interval,
             election_timeout: options.election_timeout,
+            ..Estimate::default()
         }
     }
 

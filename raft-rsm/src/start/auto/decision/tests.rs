@@ -14,6 +14,8 @@ static NAMELESS: Program = Program {
     latest_migrations: Vec::new(),
 };
 
+static AGREED: LazyLock<Consent> = LazyLock::new(|| Consent::Only(members(&[10, 20, 30])));
+
 /// Node `id` has the incarnation `10 * id`.
 fn own(id: u64) -> Own<'static> {
     let (id, incarnation) = (NodeId(id), Incarnation(10 * id));
@@ -24,6 +26,7 @@ fn own(id: u64) -> Own<'static> {
         list: &LIST,
         program: &NAMELESS,
         pinned: None,
+        consent: &AGREED,
     }
 }
 
@@ -86,6 +89,24 @@ fn witness_founds_no_cluster_of_two_services() {
 }
 
 #[test]
+fn founding_needs_one_consent_and_the_agreement_of_all() {
+    let with = |id, consent| Own { consent, ..own(id) };
+    let earlier = Consent::Only(members(&[11, 20, 30]));
+    let decide = |first, third| {
+        let [two, three] =
+            [with(2, &Consent::Missing), with(3, third)].map(|it| Answer::Empty(Empty::of(&it)));
+        decides(&with(1, first), [empty(1), two, three])
+    };
+    let agree = Decision::Agree(members(&[10, 20, 30]));
+    assert_waits(decide(&Consent::Missing, &Consent::Missing), "raftctl init");
+    assert_waits(decide(&Consent::Missing, &earlier), "raftctl init");
+    assert_eq!(decide(&Consent::Missing, &Consent::Any), agree);
+    assert_eq!(decide(&Consent::Any, &earlier), agree);
+    assert_eq!(decide(&earlier, &AGREED), agree);
+    assert_waits(decide(&AGREED, &AGREED), "node 2 to found");
+}
+
+#[test]
 fn silent_node_prevents_the_founding() {
     assert_waits(decides(&own(1), [empty(1), empty(2), silent()]), "node 3 does not answer");
 }
@@ -120,7 +141,7 @@ fn named_node_begins_with_the_first_configuration() {
     let id = founding_id(&first);
     let successor = Member::of_incarnation(NodeId(3), Incarnation(31), "h:3");
     let staged = Configuration::of_members(first.voters().to_vec(), [], [successor]);
-    for latest in [first.clone(), staged, members(&[10, 20, 30, 40, 50])] {
+    for latest in [first.clone(), staged, members(&[10, 20, 30, 40, 50]), members(&[11, 20])] {
         let answers = [running(id, Role::Follower, &latest), empty(2), silent()];
         assert_eq!(decides(&own(2), answers), Decision::Join(id, first.clone()));
     }
@@ -131,7 +152,8 @@ fn named_node_never_begins_with_a_later_configuration() {
     let id = founding_id(&members(&[10, 20, 30]));
     for latest in [members(&[10, 20, 31]), members(&[10, 20])] {
         let answers = [running(id, Role::Follower, &latest), empty(2), silent()];
-        assert_eq!(decides(&own(2), answers), Decision::Join(id, Configuration::default()));
+        let without_record = Own { consent: &Consent::Missing, ..own(2) };
+        assert_eq!(decides(&without_record, answers), Decision::Join(id, Configuration::default()));
     }
 }
 

@@ -329,7 +329,7 @@ impl StartCheck {
     /// Whether the node verifies its start, and so keeps asking all nodes, even those that have answered. A
     /// later answer can end the wait in two ways. It can show that the cluster has removed a dead member. Or it
     /// can lower the vote limit, if a respondent has crashed and lost a last entry that was not durable yet.
-    fn is_verifying(&self) -> bool {
+    pub(super) fn is_verifying(&self) -> bool {
         self.wait_until.is_none() && self.phase != Phase::Done
     }
 

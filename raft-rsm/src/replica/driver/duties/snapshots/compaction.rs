@@ -35,7 +35,7 @@ impl LogExtent {
 
 /// Decides when to take a snapshot, by the size of the log on disk. Each run of the duties checks
 /// the size, so growth during a snapshot is not missed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Compaction {
     /// How much the log may grow between two snapshots, in bytes.
     growth_bytes_max: u64,
@@ -57,8 +57,9 @@ pub(crate) struct Compaction {
     state: State,
 }
 
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 enum State {
+    #[default]
     Idle,
     /// A snapshot is being built, or its compaction waits: see `pending_compaction.rs`.
     Building,
@@ -70,16 +71,7 @@ enum State {
 
 impl Compaction {
     pub(crate) fn new(growth_bytes_max: u64, ratio: u32) -> Compaction {
-        Compaction {
-            growth_bytes_max,
-            ratio,
-            image_bytes: 0,
-            floor_bytes: 0,
-            built_at_bytes: 0,
-            since_bytes: 0,
-            lacks_room: false,
-            state: State::Idle,
-        }
+        Compaction { growth_bytes_max, ratio, ..Compaction::default() }
     }
 
     pub(crate) fn set_growth_bytes_max(&mut self, bytes: u64) {
