@@ -12,17 +12,26 @@ mod traps;
 mod turns;
 
 use std::process::Command;
+use std::time::Duration;
 
-use raft_sim::hosts::{Setup, run_groups, run_seeds};
+use raft_sim::disk::Speed;
+use raft_sim::hosts::{Setup, World, run_groups, run_seeds};
 
 /// Returns whether `event` happens in a run of `draw`. That depends on the exact order of events, so the run is varied
-/// with each of these numbers of further groups.
-fn happens(draw: impl Fn() -> Setup, mut crowds: std::ops::Range<u64>, event: &str) -> bool {
-    crowds.any(|crowd| {
+/// with several numbers of further groups.
+fn happens(draw: impl Fn() -> Setup, plant: fn(&World), event: &str) -> bool {
+    (1..8).any(|crowd| {
         let mut setup = draw();
         setup.crowd = crowd;
-        run_groups(setup, |_| ()).unwrap().contains_key(event)
+        run_groups(setup, plant).unwrap().contains_key(event)
     })
+}
+
+fn speed_up_disks(world: &World) {
+    let latency = Duration::from_micros(50)..Duration::from_micros(800);
+    for disk in world.disks.values() {
+        disk.set_speed(Speed { latency: latency.clone(), factor: 1 });
+    }
 }
 
 #[test]
@@ -36,7 +45,7 @@ fn groups_survive_the_first_seeds() {
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn overloaded_group_recovers_once_the_operator_ends_a_verification() {
-    assert!(happens(|| Setup::draw(17_004_897), 1..8, "verifications that the operator ends"));
+    assert!(happens(|| Setup::draw(17_004_897), |_| (), "verifications that the operator ends"));
 }
 
 /// In this run, the target of an abandoned move loses its directory, and then a voter loses its disk.
@@ -69,7 +78,7 @@ fn wiped_host_succeeds_a_departing_leader_in_time() {
 #[test]
 fn hosts_report_a_new_group_that_has_lost_two_founders() {
     let event = "groups that lose their majority during their creation";
-    assert!(happens(|| Setup::draw(22_001_496), 8..16, event));
+    assert!(happens(|| Setup::draw(22_001_496), speed_up_disks, event));
 }
 
 /// In this run, the operator drains a host just after the disk of the only target has been full.
@@ -81,7 +90,7 @@ fn drain_succeeds_just_after_a_full_disk() {
         setup.divergence_check_entries = 0;
         setup
     };
-    assert!(happens(draw, 1..8, "drains just after a full disk"));
+    assert!(happens(draw, speed_up_disks, "drains just after a full disk"));
 }
 
 /// In this run, the subscriptions take longer after each batch than a client's command may wait.
