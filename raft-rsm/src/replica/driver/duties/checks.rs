@@ -95,7 +95,7 @@ impl Checks {
                 "this replica is outvoted, and answers nothing until its results agree with those of the majority; \
                  {GO_BACK}; {UNREPEATABLE}; otherwise see docs/upgrade-checks.md"
             ),
-            (true, false) => tracing::info!(%node, "this replica agrees with the majority again"),
+            (true, false) => tracing::info!(%node, "this replica is no longer outvoted"),
             (false, false) | (true, true) => {}
         }
         if let (None, Some([one, other])) = (before.check.split, checked.check.split) {

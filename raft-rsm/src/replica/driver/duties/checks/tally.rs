@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //!
-//! - The leader records the majority's checksum even if its own differs. So a faulty leader outvotes only itself.
+//! - The leader records the majority's checksum even if its own differs. So a faulty leader wins only a tie.
 //! - A record is undisputed only if all running voters have answered, and no voter is listed. Suppose that a rollout
 //!   has given a wrong program to a majority. The last voter with the previous program then keeps the way back open.
 
@@ -108,10 +108,8 @@ impl<'a> Tally<'a> {
         let mut undisputed = [None; 2];
         for aspect in ASPECTS {
             let record = &mut next.records[aspect];
-            let takes_part = |it: &&Participant| it.measured[aspect] != Some(Measured::Off);
-            record
-                .outvoted
-                .retain(|id| self.members.iter().filter(takes_part).any(|it| it.id == *id));
+            let is_off = |it: &Participant| it.measured[aspect] == Some(Measured::Off);
+            record.outvoted.retain(|id| self.members.iter().any(|it| it.id == *id && !is_off(it)));
             if aspect == Aspect::State && !states_are_ready {
                 continue;
             }
@@ -165,12 +163,15 @@ impl<'a> Tally<'a> {
     }
 
     /// Returns the checksum of an outvoted leader, if the only other full voter has dropped its state, and waits for a
-    /// snapshot. That voter has won as the leader, perhaps with damaged data. A voter that merely lags keeps its verdict.
+    /// snapshot. That voter may have won a tie with damaged data. An unlisted learner may have the winning state.
     fn last_copy(&self, aspect: Aspect) -> Option<u32> {
-        let (leader, checksum) = self.checksums(aspect).next().filter(|_| self.own.is_outvoted)?;
+        let is_outvoted = self.own.standing[aspect] != Standing::Agrees;
+        let (leader, checksum) = self.checksums(aspect).next().filter(|_| is_outvoted)?;
         let other = self.voters().find(|it| it.id != leader && self.voters().count() == 2)?;
         let peer = self.state.node.status().peers.into_iter().find(|it| it.id == other.id)?;
-        (peer.replication == Replication::Snapshot && peer.next == LogIndex(1)).then_some(checksum)
+        let is_empty = peer.replication == Replication::Snapshot && peer.next == LogIndex(1);
+        let has_no_rival = self.members.iter().all(|it| it.is_voter || self.is_listed(it.id));
+        (is_empty && has_no_rival).then_some(checksum)
     }
 
     /// A witness has no results. It stands in for a full voter that is down, but it decides no dispute.
@@ -192,7 +193,7 @@ impl<'a> Tally<'a> {
         record.latest = Some(Point { index: self.last.asked[aspect], checksum });
         let differs = |it: &&Participant| match it.measured[aspect].and_then(Measured::checksum) {
             Some(own) => own != checksum,
-            // A record does not wait for learners, so one may learn of its difference before the leader does.
+            // A record does not wait for learners. A refuted voter is left out, as it would dispute all later records.
             None if !it.is_voter && it.measured[aspect] == Some(Measured::Refuted) => true,
             None => record.outvoted.contains(&it.id),
         };
