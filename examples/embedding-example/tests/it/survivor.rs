@@ -8,7 +8,7 @@ use embedding_example::counter::Counter;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Recovery, Restore};
-use raft_rsm::{Client, Cluster, NodeId, block_on};
+use raft_rsm::{BackupError, Client, Cluster, NodeId, block_on};
 use test_cluster::{Kind, Site};
 
 fn rescue(
@@ -18,7 +18,10 @@ fn rescue(
     backup: &Path,
     new_dir: &Path,
 ) -> Result<(), Box<dyn Error>> {
-    let copy = block_on(client.back_up(survivor, backup, |_, _| ()))?;
+    let copy = match block_on(client.back_up(survivor, backup, |_, _| ())) {
+        Err(BackupError::Unconfirmed(copy)) => *copy,
+        other => other?,
+    };
     copy.try_restore(Counter::default())?;
     Restore::begin(new_dir)?.copy(backup)?;
     let runtime = Arc::new(ThreadRuntime::new());
