@@ -70,6 +70,8 @@ fn follower_completes_an_interrupted_restore(kind: Kind) {
         site.wait_for(&[1, 2], |status| {
             status.snapshot.is_some_and(|it| it.index.0 > stopped_at.0 + 30)
         });
+        // A follower that still restores a snapshot would take the interruption.
+        (1..=2).for_each(|id| wait_for_rows(&site, id, 100));
 
         interrupts.store(true, Ordering::Relaxed);
         site.start(3);
