@@ -43,7 +43,7 @@ const LISTED_MAX: usize = 16;
 
 const FILE_BYTES_MAX: u64 = 512;
 
-/// What the file says about this incarnation.
+/// The result of reading the file. A file of another incarnation counts as missing.
 enum Found {
     Nothing,
     Suspects(Vec<GroupId>),

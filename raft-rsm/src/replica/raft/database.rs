@@ -178,7 +178,8 @@ async fn compact(
     stub: SnapshotMeta,
     runtime: &dyn Runtime,
 ) -> Result<Restored, StorageError> {
-    let (for_job, meta) = (Arc::clone(storage), stub.clone());
+    let for_job = Arc::clone(storage);
+    let meta = stub.clone();
     Job::OpenDatabase
         .run(runtime, move || store_stub(&*for_job, meta))
         .await

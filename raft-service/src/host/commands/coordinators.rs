@@ -11,7 +11,7 @@ use raft_rsm::NodeId;
 use raft_rsm::host::{GroupError, GroupId, GroupStatus, HostClient};
 use raft_rsm::raft_core::EntryId;
 
-/// All coordinators, as they were before the first copy. One that the backup lacks may still move data between its groups.
+/// The state of all coordinators before the first copy. A coordinator outside the backup can move its groups' data too.
 pub(super) struct Coordinators {
     /// The names of the coordinating machines of each host that has any.
     machines: BTreeMap<NodeId, Vec<String>>,
