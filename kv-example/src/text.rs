@@ -68,10 +68,17 @@ pub(crate) struct Manifest {
     /// Whether the plain keys hold the text.
     pub(crate) complete: bool,
     /// Whether the spare keys hold the text.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) spare: bool,
     /// The highest line number that the plain keys may contain, from this import or an earlier one.
     pub(crate) lines_max: u64,
+    /// The same for the spare keys. Those with a higher number belong to the user.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) spare_max: u64,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Manifest {
@@ -80,18 +87,16 @@ impl Manifest {
         if self.complete { Some(Area::Plain) } else { self.spare.then_some(Area::Spare) }
     }
 
-    fn to_bytes(self) -> bytes::Bytes {
-        let Manifest { lines, final_line_feed, complete, spare, lines_max } = self;
-        let mut json = serde_json::json!({
-            "lines": lines,
-            "final_line_feed": final_line_feed,
-            "complete": complete,
-            "lines_max": lines_max,
-        });
-        if spare {
-            json["spare"] = true.into();
+    /// Returns the highest line number in `area` that an import may have written.
+    fn last_in(self, area: Area) -> u64 {
+        match area {
+            Area::Plain => self.lines_max,
+            Area::Spare => self.spare_max.max(if self.spare { self.lines } else { 0 }),
         }
-        bytes::Bytes::from(json.to_string())
+    }
+
+    fn to_bytes(self) -> bytes::Bytes {
+        serde_json::json!(self).to_string().into()
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Manifest> {
@@ -124,6 +129,7 @@ mod tests {
             complete: false,
             spare: true,
             lines_max: 9,
+            spare_max: 4,
         };
         assert_eq!(Manifest::from_bytes(&manifest.to_bytes()), Some(manifest));
         assert_eq!(Manifest::from_bytes(b"hello"), None);

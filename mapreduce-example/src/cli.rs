@@ -222,8 +222,8 @@ struct WorkerArgs {
     /// [default: 30]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     timeout: Option<Duration>,
-    /// Let jobs read and write only below this folder or URL. Repeat the option for several [default: none
-    /// if the worker has a key, and otherwise all]
+    /// Let jobs read and write only below this folder or URL. Repeat the option for several. A worker with a
+    /// key needs it [default: all]
     #[arg(long, value_name = "DIR|URL")]
     folder: Vec<String>,
     /// The number of concurrent tasks [default: one for each core]
@@ -396,16 +396,14 @@ async fn work(args: WorkerArgs, registry: Registry) -> Result<(), Failure> {
     let hang_max = Duration::from_secs(seconds);
     let coordinator = worker_client(cluster, timeout.unwrap_or(TIMEOUT));
     // Without a key, only this user can submit jobs. The workers of `run` get only the job of `run`.
-    let is_confined =
-        !folder.is_empty() || (raft_service::tls::current().is_some() && !with_parent);
-    if is_confined && folder.is_empty() {
-        tracing::warn!(
-            "this worker fails all tasks, because no --folder says which files it may use"
-        );
-    }
-    let stores = match is_confined {
-        true => Stores::new().within(&folder).map_err(Failure::environment)?,
-        false => Stores::new(),
+    let stores = match folder.is_empty() {
+        true if raft_service::tls::current().is_some() && !with_parent => {
+            let advice =
+                "a worker with a key needs --folder, which says where jobs may read and write";
+            return Err(Failure::environment(advice));
+        }
+        true => Stores::new(),
+        false => Stores::new().within(&folder).map_err(Failure::environment)?,
     };
     let executor = DataExecutor::new(registry, stores, Limits::default());
     match process::work(coordinator, slots, hang_max, executor, with_parent, json).await? {

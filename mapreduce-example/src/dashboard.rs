@@ -289,5 +289,6 @@ mod tests {
         assert_eq!(browser.evaluate("document.querySelectorAll('.warning').length"), 0);
         publish_later(&jobs[..1]);
         browser.shows("#details .warning", "No worker");
+        browser.shows("#health", "no worker");
     }
 }

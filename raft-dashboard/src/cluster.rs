@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use self::charts::Reading;
 use self::peers::Peers;
 use crate::Page;
-use crate::findings::{Evidence, Finding, Kind, Severity};
+use crate::findings::{Answers, Evidence, Finding, Kind, Severity};
 use crate::labels::{catch_up_of, refused, role};
 
 /// The number of readings that are kept, which covers five seconds. The findings compare the
@@ -56,6 +56,7 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'
     ticks.reset();
     let mut readings = VecDeque::from([Reading::of(&raft)]);
     let mut leader_since = Instant::now();
+    let mut agreement = Agreement::default();
     while let Some(previous) = readings.back() {
         // The process ends soon after the node, so the last sample does not wait for a tick.
         select(pin!(ticks.tick()), pin!(raft.stopped())).await;
@@ -77,7 +78,7 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'
             state["has_untested_links"] = json!(peers.has_untested_links());
             state["service"] = json!(service);
             state["cluster"] = json!(raft.cluster_id().map(|id| id.to_string()));
-            state
+            if agreement.has_just_ended(&answers) && own.running { Value::Null } else { state }
         } else {
             peers.forget();
             Value::Null
@@ -90,6 +91,20 @@ async fn sample(raft: Raft<()>, mut peers: Peers, page: Page, service: Option<&'
             readings.pop_front();
         }
         readings.push_back(now);
+    }
+}
+
+/// Whether all nodes named the same leader in the latest sample.
+#[derive(Default)]
+pub(crate) struct Agreement(bool);
+
+impl Agreement {
+    /// A transfer of the leadership looks like an outage for a few milliseconds. So the page leaves out the first sample in
+    /// which the nodes disagree.
+    pub(crate) fn has_just_ended(&mut self, answers: &Answers) -> bool {
+        let named = BTreeSet::from_iter(answers.values().flatten().map(|it| (it.term, it.leader)));
+        let agrees = matches!(Vec::from_iter(named)[..], [(_, Some(_))]);
+        std::mem::replace(&mut self.0, agrees) && !agrees
     }
 }
 

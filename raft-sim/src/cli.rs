@@ -117,8 +117,6 @@ fn one(subject: &dyn AnySubject, command: &str, arguments: &Arguments, seed: u64
             }
             Ok(false)
         }
-        #[expect(unreachable_patterns, reason = "the enum may grow")]
-        Err(other) => Err(other.to_string()),
     }
 }
 

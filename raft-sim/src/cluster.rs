@@ -148,6 +148,8 @@ struct Shared {
     liveness_problem: OnceLock<String>,
     /// The greatest version of the state machine that a node has reported as being in force.
     in_force: AtomicU32,
+    /// The first version that a node has reported as being in force.
+    first_version: OnceLock<u32>,
     bits_rot: AtomicBool,
     databases: OnceLock<Databases>,
     rows: OnceLock<RowLayout>,
@@ -254,6 +256,7 @@ impl AnyCluster {
             random,
             ledger,
             in_force,
+            first_version: OnceLock::new(),
             bits_rot,
             databases: OnceLock::new(),
             rows: OnceLock::new(),

@@ -106,8 +106,10 @@ pub struct World {
     allows_old_versions: AtomicBool,
     /// The hosts that need a restart when the current faults end.
     restarts: Mutex<BTreeSet<NodeId>>,
-    /// The hosts that have the option `verify_start`.
+    /// The hosts that have the option `verify_start`, unless they are in `copied`.
     verifying: Mutex<BTreeSet<NodeId>>,
+    /// The hosts whose latest old copy is one of single files, which they must notice by themselves.
+    copied: Mutex<BTreeSet<NodeId>>,
     /// The hosts in `verifying` that no longer need `verify_start`. For each of these hosts, [`World::check`]
     /// has succeeded since the host started from its old copy.
     verified: Mutex<BTreeSet<NodeId>>,
@@ -200,6 +202,7 @@ impl World {
             lives: Mutex::default(),
             restarts: Mutex::default(),
             verifying: Mutex::default(),
+            copied: Mutex::default(),
             verified: Mutex::default(),
             lost_replicas: Mutex::default(),
             victims: Mutex::default(),
@@ -323,7 +326,7 @@ impl World {
             divergence_check_entries,
             ..
         } = self.setup;
-        let verifies = lock(&self.verifying).contains(&id);
+        let verifies = lock(&self.verifying).contains(&id) && !lock(&self.copied).contains(&id);
         let options =
             HostOptions::new(self.cluster_of(id), &list.join(",").parse().unwrap(), id, "/");
         // Without healing at some hosts, the seeds also reach `group repair`.

@@ -132,6 +132,7 @@ impl Nemesis {
         cluster.install_newest();
         cluster.start_all();
         self.emit(Event::Healed);
+        cluster.executor().spawn(WORLD, "operator", self.clone().release_sole_voter().boxed());
     }
 
     async fn carry_out(&self, number: usize, fault: &Fault, lasts: Duration, until: Duration) {

@@ -98,9 +98,3 @@ impl Observer {
         self.emit(Event::FaultEnded { kind });
     }
 }
-
-impl std::fmt::Debug for Observer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Observer").field("node", &self.node).finish_non_exhaustive()
-    }
-}

@@ -197,10 +197,3 @@ impl Listener for Recorder {
         inner.applications.observe(&event);
     }
 }
-
-impl std::fmt::Debug for Recorder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let inner = self.lock();
-        f.debug_struct("Recorder").field("events", &inner.events).finish_non_exhaustive()
-    }
-}

@@ -74,14 +74,14 @@ impl Configuration {
             .replace(documented, server)
     }
 
-    /// Returns the manual's configuration that spreads requests over three nodes with TLS. `certs` is the
-    /// output folder of the command `certs`.
-    pub fn round_robin(kind: Kind, nodes: [&str; 3], certs: &Path) -> Configuration {
+    /// Returns the manual's configuration that spreads requests over three nodes with TLS. The folder `keys` has
+    /// the proxy's `write.key`.
+    pub fn round_robin(kind: Kind, nodes: [&str; 3], keys: &Path) -> Configuration {
         Configuration::of_manual(kind, "proxy.md", "Spread requests over all nodes")
             .replace(NODES[0], nodes[0])
             .replace(NODES[1], nodes[1])
             .replace(NODES[2], nodes[2])
-            .replace("certs/", &format!("{}/", certs.display()))
+            .replace("keys/", &format!("{}/", keys.display()))
     }
 
     /// Returns the manual's configuration for gRPC streams to `server`.

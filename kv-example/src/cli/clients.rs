@@ -336,7 +336,9 @@ fn summary(imported: &Imported, statistics: &Statistics, elapsed: Duration) -> S
 fn import_failure(file: &Path, error: ImportError) -> Failure {
     let message = format!("{}: {error}", file.display());
     match error {
-        ImportError::Foreign { .. } | ImportError::Contended { .. } => Failure::refused(message),
+        ImportError::Foreign { .. } | ImportError::Contended { .. } | ImportError::OnlySpare(_) => {
+            Failure::refused(message)
+        }
         ImportError::Lines(_) | ImportError::Changed { .. } => Failure::environment(message),
         ImportError::Client { place, error } => {
             client_failure_at(&format!("{}: {place}", file.display()), error)

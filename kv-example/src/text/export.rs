@@ -12,7 +12,7 @@ use crate::store::{Version, Versioned};
 /// number only limits the work that a node does for one answer.
 const PAGE_KEYS: u32 = 4096;
 
-/// How often an export begins, if imports change the text meanwhile. One import changes the manifest three times.
+/// How often an export begins, if imports change the text meanwhile. One import changes the manifest four times.
 const TRIES_MAX: usize = 8;
 
 /// A longer text is collected in a temporary file.
@@ -176,8 +176,13 @@ mod tests {
     use super::*;
 
     fn joined(lines: u64, final_line_feed: bool, keys: &[&str]) -> Result<String, ExportError> {
-        let manifest =
-            Manifest { lines, final_line_feed, complete: true, spare: false, lines_max: lines };
+        let manifest = Manifest {
+            lines,
+            final_line_feed,
+            complete: true,
+            lines_max: lines,
+            ..Manifest::default()
+        };
         let mut out = Vec::new();
         let mut joiner = Joiner::new(manifest, &mut out)?;
         for key in keys {

@@ -24,9 +24,6 @@ const DELETED_KEYS_MAX: usize = 100;
 /// An import reads no further line while the lines in flight have this size.
 const WINDOW_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The highest number that fits into the key of a line.
-const LINE_NUMBER_MAX: u64 = 9_999_999_999;
-
 /// The settings of an import.
 pub struct Import<'a> {
     /// The client that writes the lines.
@@ -79,6 +76,11 @@ pub enum ImportError {
         /// The key.
         key: String,
     },
+    /// The store has no room for two copies of the new text, so that text stays in the spare keys.
+    #[error(
+        "{0}; `export` prints the new text, but its keys begin with import~: make room, and import it again"
+    )]
+    OnlySpare(Box<ImportError>),
     /// The cluster refused a request or did not answer.
     #[error("{place}: {error}")]
     Client {
@@ -252,15 +254,18 @@ impl Import<'_> {
         if inspection.same == Some(claim.manifest_version) {
             return Ok(Imported { present: lines, ..Imported::default() });
         }
-        let mut beyond = StoredLines::after(self.clerk, Area::Plain, before.lines_max);
-        while let Some((number, _)) = beyond.next_up_to(lines).await? {
-            if !inspection.adopted.contains(&number) {
-                return Err(ImportError::Foreign { key: Area::Plain.key(number) });
+        let spare_lines = if before.area() == Some(Area::Plain) { lines } else { 0 };
+        for (area, last) in [(Area::Plain, lines), (Area::Spare, spare_lines)] {
+            let mut beyond = StoredLines::after(self.clerk, area, before.last_in(area));
+            while let Some((number, _)) = beyond.next_up_to(last).await? {
+                if area == Area::Spare || !inspection.adopted.contains(&number) {
+                    return Err(ImportError::Foreign { key: area.key(number) });
+                }
             }
         }
         let lines_max = before.lines_max.max(lines);
         let begun = match before.area() {
-            Some(Area::Plain) => before,
+            Some(Area::Plain) => Manifest { spare_max: before.spare_max.max(lines), ..before },
             Some(Area::Spare) => Manifest { lines_max, ..before },
             None => Manifest { lines, lines_max, ..before },
         };
@@ -276,11 +281,10 @@ impl Import<'_> {
         if before.area() != Some(Area::Plain) {
             return self.switch_to(Area::Plain, claim, &mut source).await;
         }
-        let imported = self.switch_to(Area::Spare, claim, &mut source).await?;
+        self.switch_to(Area::Spare, claim, &mut source).await?;
         source = Source::Spare(StoredLines::after(self.clerk, Area::Spare, 0));
         match self.switch_to(Area::Plain, claim, &mut source).await {
-            // The store has no room for two copies of the new text, so it stays in the spare keys.
-            Err(error) if error.is_refusal() => Ok(imported),
+            Err(error) if error.is_refusal() => Err(ImportError::OnlySpare(Box::new(error))),
             copied => copied,
         }
     }
@@ -303,7 +307,8 @@ impl Import<'_> {
             Area::Plain => expected,
             Area::Spare => expected.max(claim.manifest.lines_max),
         };
-        claim.set(self.manifest_in(area, lines_max)).await?;
+        let spare_max = claim.manifest.last_in(Area::Spare);
+        claim.set(Manifest { spare_max, ..self.manifest_in(area, lines_max) }).await?;
         Ok(Imported { deleted, ..imported })
     }
 
@@ -315,6 +320,7 @@ impl Import<'_> {
             complete: area == Area::Plain,
             spare: area == Area::Spare,
             lines_max,
+            spare_max: 0,
         }
     }
 
@@ -364,17 +370,19 @@ impl Import<'_> {
         outcome
     }
 
-    /// Deletes the leftovers, and gives up their plain keys, so that no later import deletes the user's values there.
+    /// Deletes the leftovers, and gives up their keys, so that no later import deletes the user's values there.
     async fn clean_up(
         &self,
         claim: &mut Claim<'_>,
         inspection: &Inspection,
     ) -> Result<(), ImportError> {
         self.delete_leftovers(claim, inspection).await?;
-        if claim.manifest.complete || claim.manifest.lines_max == 0 {
+        let lines_max = if claim.manifest.complete { claim.manifest.lines_max } else { 0 };
+        let cleaned = Manifest { lines_max, spare_max: 0, ..claim.manifest };
+        if cleaned == claim.manifest {
             return Ok(());
         }
-        match claim.set(Manifest { lines_max: 0, ..claim.manifest }).await {
+        match claim.set(cleaned).await {
             Err(error) if error.is_refusal() => Ok(()),
             set => set,
         }
@@ -403,10 +411,7 @@ impl Import<'_> {
         claim: &Claim<'_>,
         adopted: &BTreeSet<u64>,
     ) -> Result<u64, ImportError> {
-        let last = match area {
-            Area::Plain => claim.manifest.lines_max,
-            Area::Spare => LINE_NUMBER_MAX,
-        };
+        let last = claim.manifest.last_in(area);
         let mut stored = StoredLines::after(self.clerk, area, last_kept);
         let mut deleted = 0;
         loop {

@@ -314,7 +314,7 @@ fn page_over_https_needs_a_valid_token() {
     let token = certs.token("read");
     let cluster = certs.cluster(2);
     browser.open(&format!("https://{}/", cluster.http(1)));
-    for (prompt, token) in [("needs a token", "wrong"), ("refuses this token", &token)] {
+    for (prompt, token) in [("needs a token", "wrong"), ("unknown or revoked", &token)] {
         browser.shows("form", prompt);
         browser.evaluate(&format!("document.querySelector('[type=password]').value = '{token}'"));
         browser.evaluate("document.querySelector('form').requestSubmit()");

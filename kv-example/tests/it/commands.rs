@@ -226,10 +226,11 @@ fn refused_import_gives_up_the_keys_of_its_lines() {
 }
 
 #[test]
-fn import_succeeds_without_room_for_a_second_copy() {
+fn import_without_room_for_a_second_copy_keeps_the_new_text_and_fails() {
     let cluster = start_cluster(1, &["--quota-bytes", "2000"]);
-    for text in ["a\n", &"b\n".repeat(5), "c\n"] {
-        import(&cluster, text).ok();
+    for (text, code) in [("a\n", 0), (&"b\n".repeat(5), 1), ("c\n", 0)] {
+        let ran = import(&cluster, text);
+        assert_eq!((ran.code, ran.stderr.contains("import~")), (Some(code), code == 1), "{ran:?}");
         assert_eq!(cluster.run(&["export"]).ok().text(), text);
         assert_eq!(cluster.run(&["scan"]).ok().text().lines().count(), text.lines().count() + 1);
     }
@@ -261,6 +262,13 @@ fn import_does_not_overwrite_other_keys() {
     cluster.run(&["put", "0000000002", "mine"]).ok();
     cluster.run(&["import", path]).fails(1, &[path, "0000000002", "no import wrote"]);
     assert_eq!(cluster.run(&["get", "0000000002"]).ok().text(), "mine\n");
+    import(&cluster, "one\n").ok();
+    for key in ["import~", "import~0000000001"] {
+        cluster.run(&["put", key, "mine"]).ok();
+        import(&cluster, "two\n").fails(1, &[&format!("key {key} holds")]);
+        assert_eq!(cluster.run(&["get", key]).ok().text(), "mine\n");
+        cluster.run(&["delete", key]).ok();
+    }
     cluster.run(&["put", "import", "mine"]).ok();
     cluster.run(&["import", path]).fails(1, &[path, "key import", "no import wrote"]);
 }

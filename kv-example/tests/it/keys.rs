@@ -53,6 +53,16 @@ fn key_serves_nodes_witness_commands_and_curl() {
     assert_eq!(curl("shop.test", &["--cert", &reader]).ok().text(), "v");
     assert!(curl("shop.test", &[]).ok().text().contains("unauthenticated"));
     assert_eq!(curl("shop.test", &["--cert", &foreign]).text(), "");
+    assert!(curl("shop.test", &["-H", "Authorization: Bearer a"]).text().contains("--http-tokens"));
+
+    let browser = cluster.path("browser.crt");
+    let certify = |hosts| run(&["key", &browser, "--browser", hosts, "--signed-by", &key]);
+    certify("shop.test,").fails(2, &["no host name"]);
+    certify("shop.test,127.0.0.2").ok();
+    assert!(!std::fs::read_to_string(&browser).unwrap().contains("PRIVATE"));
+    for (host, text) in [("shop.test", "v"), ("127.0.0.2", "v"), ("bank.test", "")] {
+        assert_eq!(curl(host, &["--cacert", &browser, "--cert", &reader]).text(), text, "{host}");
+    }
 }
 
 #[test]

@@ -94,8 +94,9 @@ impl Upgrade {
         self.ordered.end();
         for id in 1..=3 {
             let log = self.cluster.node(id).logged();
-            let has_verdict =
-                ["diverged", "outvoted", "other responses"].iter().any(|it| log.contains(it));
+            let has_verdict = ["diverged", "outvoted", "than the first run did"]
+                .iter()
+                .any(|it| log.contains(it));
             assert!(self.cluster.node(id).runs() && !has_verdict, "{log}");
         }
     }

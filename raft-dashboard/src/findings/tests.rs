@@ -218,3 +218,14 @@ fn manual_explains_each_kind() {
         assert!(manual.contains(&format!("`{}`", kind.code())), "{kind:?}");
     }
 }
+
+#[test]
+fn page_leaves_out_only_the_first_sample_of_an_election() {
+    let calm = healthy(&voters(3));
+    let mut electing = calm.clone();
+    status(&mut electing, 2).leader = None;
+    let mut agreement = crate::cluster::Agreement::default();
+    let left_out =
+        [&calm, &electing, &electing, &calm, &electing].map(|it| agreement.has_just_ended(it));
+    assert_eq!(left_out, [false, true, false, false, true]);
+}

@@ -5,8 +5,9 @@
 //! start with [`crate::Options::verify_start`]. The file stores its own time, and that of `synced`, which changes
 //! with each write, so that even `rsync` replaces it.
 //!
-//! Invariant: the file has the right time only while no replica is suspect. So a restart does not skip the
-//! verification. A replica that has forgotten entries is suspect too, and thereby remembers that across a restart.
+//! Invariant: the file lists each suspect group after the times, or has no times. So a restart does not skip the
+//! verification. A replica that has forgotten entries is suspect too. The file is overwritten in place, so a crash can
+//! leave it unreadable, which counts as a copy, but never missing.
 //!
 //! A missing or empty file raises no suspicion, because old data lacks it. Deleting it is the operator's way out.
 //!
@@ -24,7 +25,7 @@ use raft_core::Incarnation;
 
 use super::StorageError;
 use super::data_dir::SYNC_MARKER;
-use super::fs::{FileSystem, create_anew, empty_if_missing, read_file};
+use super::fs::{FileSystem, empty_if_missing, open_or_create, read_file};
 use super::service_name::{parse, render};
 use crate::identity::GroupId;
 use crate::sync::lock;
@@ -32,7 +33,7 @@ use crate::with_causes;
 
 pub(super) const BIRTH_TIME: &str = "birth-time";
 
-/// Stands in the place of the times while a replica is suspect. The suspect groups follow, unless there are too many.
+/// Stands in the place of the times if all replicas are suspect.
 const SUSPECT: &str = "suspect";
 
 /// Stands in the place of a time if the file system has none.
@@ -43,8 +44,10 @@ const LISTED_MAX: usize = 16;
 
 const FILE_BYTES_MAX: u64 = 512;
 
-/// The result of reading the file. A file of another incarnation counts as missing.
+/// What the file says. A file of another incarnation counts as missing.
+#[derive(Debug, Default, PartialEq, Eq)]
 enum Found {
+    #[default]
     Nothing,
     Suspects(Vec<GroupId>),
     /// A time differs, the file is unreadable, or there were too many suspects.
@@ -58,8 +61,8 @@ pub(crate) struct BirthTime {
     incarnation: Incarnation,
     /// The groups of the suspect replicas. A single node counts as group 0.
     suspects: Mutex<BTreeSet<GroupId>>,
-    /// The first suspects at the last write. `None` if the file must be written in any case. Locked during a write.
-    stored: Mutex<Option<Vec<GroupId>>>,
+    /// What the file says. Locked during a write.
+    stored: Mutex<Found>,
     /// Whether this start is suspect as a whole, so that even a group may be missing.
     pub(crate) is_copy: bool,
 }
@@ -74,11 +77,11 @@ impl BirthTime {
     ) -> Arc<BirthTime> {
         let (suspects, stored) = Default::default();
         let mut file = BirthTime { fs, dir, incarnation, suspects, stored, is_copy: false };
-        match file.read() {
+        let found = file.read();
+        match &found {
             Found::Nothing => {}
             Found::Suspects(listed) => {
                 lock(&file.suspects).extend(listed.iter().filter(|it| groups.contains(it)));
-                *lock(&file.stored) = Some(listed);
             }
             Found::Copy => {
                 tracing::warn!(dir = %file.dir.display(), "the files seem to be a copy, so all members must verify this start");
@@ -86,6 +89,7 @@ impl BirthTime {
                 lock(&file.suspects).extend(groups);
             }
         }
+        *lock(&file.stored) = found;
         file.store();
         Arc::new(file)
     }
@@ -108,11 +112,12 @@ impl BirthTime {
     /// Brings the file up to date. The call blocks. A failure is only logged, because a node must run on a full disk.
     pub(crate) fn store(&self) {
         let mut stored = lock(&self.stored);
-        let suspects = Vec::from_iter(lock(&self.suspects).iter().copied().take(LISTED_MAX + 1));
-        if stored.replace(suspects.clone()).as_ref() != Some(&suspects)
-            && let Err(error) = self.write(&suspects)
+        let listed = Vec::from_iter(lock(&self.suspects).iter().copied().take(LISTED_MAX + 1));
+        let wanted = if listed.len() > LISTED_MAX { Found::Copy } else { Found::Suspects(listed) };
+        if std::mem::replace(&mut *stored, wanted) != *stored
+            && let Err(error) = self.write(&stored)
         {
-            *stored = None;
+            *stored = Found::Nothing;
             let error = with_causes(&StorageError::io("write", &self.path())(error));
             tracing::warn!(%error, "a start on an old copy of the files may go unnoticed");
         }
@@ -131,29 +136,29 @@ impl BirthTime {
             Ok(bytes) if bytes.is_empty() => return Found::Nothing,
             read => read.ok().and_then(|bytes| parse(&bytes)).unwrap_or_default(),
         };
-        let differs =
-            |(old, new): (&&str, String)| *old != new && *old != UNKNOWN && new != UNKNOWN;
+        let fits = |(old, new): (&&str, String)| *old == new || *old == UNKNOWN || new == UNKNOWN;
         match &Vec::from_iter(text.split(' '))[..] {
             [owner, _, ..] if *owner != self.incarnation.to_string() => Found::Nothing,
-            [_] | [_, SUSPECT] => Found::Copy,
-            [_, SUSPECT, groups @ ..] => {
+            [_, own, marker, groups @ ..]
+                if [own, marker].into_iter().zip(self.times()).all(fits) =>
+            {
                 Found::Suspects(groups.iter().flat_map(|it| it.parse()).map(GroupId).collect())
             }
-            [_, times @ ..] if times.iter().zip(self.times()).any(differs) => Found::Copy,
-            [..] => Found::Suspects(Vec::new()),
+            [..] => Found::Copy,
         }
     }
 
-    fn write(&self, suspects: &[GroupId]) -> std::io::Result<()> {
-        let file = create_anew(&*self.fs, &self.path())?;
-        let facts = match suspects.len() {
-            0 => self.times().join(" "),
-            1..=LISTED_MAX => {
-                suspects.iter().fold(SUSPECT.to_owned(), |text, it| format!("{text} {it}"))
+    fn write(&self, wanted: &Found) -> std::io::Result<()> {
+        let file = open_or_create(&*self.fs, &self.path())?;
+        let facts = match wanted {
+            Found::Suspects(groups) => {
+                groups.iter().fold(self.times().join(" "), |text, it| format!("{text} {it}"))
             }
-            _ => SUSPECT.to_owned(),
+            Found::Nothing | Found::Copy => SUSPECT.to_owned(),
         };
-        file.write_at(render(&format!("{} {facts}", self.incarnation)).as_bytes(), 0)?;
+        let text = render(&format!("{} {facts}", self.incarnation));
+        file.write_at(text.as_bytes(), 0)?;
+        file.set_len(text.len() as u64)?;
         file.sync()?;
         self.fs.sync_dir(&self.dir)
     }

@@ -37,7 +37,7 @@ use std::{fmt, io, thread};
 
 use raft_core::NodeId;
 use rustls::ServerConfig;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, ServerName};
 
 pub use self::certificate::Certificate;
 use self::connection::{TlsConnection, host_of};
@@ -182,7 +182,8 @@ impl Tls {
     /// # Errors
     /// The file exists already, or cannot be written.
     pub fn create_key(path: impl AsRef<Path>) -> Result<Tls, TlsError> {
-        Tls::create(path.as_ref(), key::generate())
+        write_signed(path.as_ref(), key::generate())?;
+        Tls::open(path.as_ref())
     }
 
     /// Creates a key in a new file, signs it with this cluster key, and opens it. Its holder has only the name and
@@ -195,20 +196,30 @@ impl Tls {
         path: impl AsRef<Path>,
         client: &Principal,
     ) -> Result<Tls, TlsError> {
-        let Some(signer) = &self.current().signer else {
-            return Err(TlsError::at(&self.shared.path, "only a cluster key can sign other keys"));
-        };
-        Tls::create(path.as_ref(), signer.client_key(client))
+        write_signed(path.as_ref(), self.signer()?.client_key(client))?;
+        Tls::open(path.as_ref())
     }
 
-    fn create(path: &Path, text: Result<String, rcgen::Error>) -> Result<Tls, TlsError> {
-        let text = text.map_err(|error| TlsError::at(path, format!("cannot sign: {error}")))?;
-        key::write_new(path, &text).map_err(|error| {
-            let is_taken = error.kind() == io::ErrorKind::AlreadyExists;
-            let advice = if is_taken { "; keep this key, or choose another name" } else { "" };
-            TlsError::at(path, format!("{error}{advice}"))
-        })?;
-        Tls::open(path)
+    /// Creates a new file with a public certificate that makes a browser trust the nodes of this cluster key. The browser
+    /// trusts them only as `hosts`, their subdomains and loopback, so no holder of the key can pose as another site.
+    ///
+    /// # Errors
+    /// This is no cluster key, a host is neither a name nor an IP address, or the file exists already or cannot be
+    /// written.
+    pub fn create_browser_certificate(
+        &self,
+        path: impl AsRef<Path>,
+        hosts: &[String],
+    ) -> Result<(), TlsError> {
+        if let Some(host) = hosts.iter().find(|it| ServerName::try_from(it.as_str()).is_err()) {
+            return Err(TlsError(format!("{host:?} is no host name or IP address without a port")));
+        }
+        write_signed(path.as_ref(), self.signer()?.authority_for(hosts))
+    }
+
+    fn signer(&self) -> Result<Arc<key::Signer>, TlsError> {
+        let missing = || TlsError::at(&self.shared.path, "only a cluster key can sign other keys");
+        self.current().signer.clone().ok_or_else(missing)
     }
 
     /// Also accepts connections without TLS, and dials a node without TLS if it does not answer the TLS
@@ -287,6 +298,15 @@ impl Tls {
     fn current(&self) -> Arc<Credentials> {
         Arc::clone(&lock(&self.shared.current))
     }
+}
+
+fn write_signed(path: &Path, text: Result<String, rcgen::Error>) -> Result<(), TlsError> {
+    let text = text.map_err(|error| TlsError::at(path, format!("cannot sign: {error}")))?;
+    key::write_new(path, &text).map_err(|error| {
+        let is_taken = error.kind() == io::ErrorKind::AlreadyExists;
+        let advice = if is_taken { "; keep this key, or choose another name" } else { "" };
+        TlsError::at(path, format!("{error}{advice}"))
+    })
 }
 
 /// If `credentials` are those of a cluster key, lets `config` sign a certificate for each name.

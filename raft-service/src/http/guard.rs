@@ -56,7 +56,7 @@ pub(super) struct Guard {
     pub(super) access: PortAccess,
     tls: Option<Tls>,
     own_hosts: Vec<String>,
-    tokens: Tokens,
+    tokens: Option<Tokens>,
     refused: Mutex<BTreeMap<&'static str, Refusals>>,
 }
 
@@ -95,7 +95,7 @@ impl Guard {
                     .to_owned(),
             );
         }
-        let tokens = tokens.map(Tokens::open).transpose()?.unwrap_or_default();
+        let tokens = tokens.map(Tokens::open).transpose()?;
         let codes = ["handshake", "tls-required", "unauthenticated", "forbidden"];
         let refused = codes.map(|code| (code, Refusals::default()));
         Ok(Guard {
@@ -203,7 +203,9 @@ impl Guard {
             let missing = "the request needs a client certificate with a supported key, or the header Authorization: Bearer TOKEN";
             return peer.owner.clone().unwrap_or_else(|| Err(missing.to_owned()));
         };
-        let owner = self.tokens.owner(&hash).ok_or("the bearer token is unknown or revoked")?;
+        let tokens =
+            self.tokens.as_ref().ok_or("the node accepts no token without --http-tokens")?;
+        let owner = tokens.owner(&hash).ok_or("the bearer token is unknown or revoked")?;
         *lock(&peer.token) = Some(hash);
         Ok(owner)
     }
@@ -218,7 +220,9 @@ impl Guard {
             {
                 break error.to_string();
             }
-            if lock(&peer.token).as_ref().is_some_and(|hash| self.tokens.owner(hash).is_none()) {
+            if let (Some(tokens), Some(hash)) = (&self.tokens, &*lock(&peer.token))
+                && tokens.owner(hash).is_none()
+            {
                 break "the bearer token of an open connection is revoked".to_owned();
             }
         };
@@ -277,19 +281,25 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-#[test]
-fn only_the_scheme_bearer_gives_a_token() {
-    let cases: [(&[&str], _); 5] = [
-        (&["Basic YTpi"], None),
-        (&["Negotiate bearer"], None),
-        (&["bearer  secret"], Some("secret")),
-        (&["Basic YTpi", "Bearer secret"], Some("secret")),
-        (&["Bearer"], Some("")),
-    ];
-    for (headers, expected) in cases {
-        let request =
-            headers.iter().fold(Request::builder(), |it, value| it.header(AUTHORIZATION, *value));
-        let request = request.body(axum::body::Body::empty()).unwrap();
-        assert_eq!(token_in_header(&request), expected, "{headers:?}");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_scheme_bearer_gives_a_token() {
+        let cases: [(&[&str], _); 5] = [
+            (&["Basic YTpi"], None),
+            (&["Negotiate bearer"], None),
+            (&["bearer  secret"], Some("secret")),
+            (&["Basic YTpi", "Bearer secret"], Some("secret")),
+            (&["Bearer"], Some("")),
+        ];
+        for (headers, expected) in cases {
+            let request = headers
+                .iter()
+                .fold(Request::builder(), |it, value| it.header(AUTHORIZATION, *value));
+            let request = request.body(axum::body::Body::empty()).unwrap();
+            assert_eq!(token_in_header(&request), expected, "{headers:?}");
+        }
     }
 }

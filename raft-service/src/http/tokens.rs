@@ -30,7 +30,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(250);
 /// The owners of the tokens, by hash.
 type Owners = BTreeMap<String, Principal>;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Tokens(Arc<RwLock<Owners>>);
 
 impl Tokens {
@@ -179,50 +179,57 @@ fn parse(path: &Path, text: &str) -> (Owners, Option<String>) {
     (owners, error)
 }
 
-#[test]
-fn token_is_not_added_to_a_full_file() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "#".repeat(usize::try_from(FILE_BYTES_MAX).unwrap() - 10)).unwrap();
-    let error = add(file.path(), &Principal::new("bob", raft_rsm::Access::Read), "t").unwrap_err();
-    assert!(error.contains("would have more than"), "{error}");
-    read_valid(file.path()).unwrap();
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-#[test]
-fn edited_file_keeps_its_tokens() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let text = format!("# team\r\n\r\n read\tbob  sha256:{} # laptop", hash("old").to_uppercase());
-    let alice = Principal::new("alice", raft_rsm::Access::Write);
-    let mut token = String::new();
-    for bytes in text::with_marks(&text) {
-        std::fs::write(&file, bytes).unwrap();
-        token = add(file.path(), &alice, "t").unwrap();
-        let tokens = Tokens::open(file.path().to_owned()).unwrap();
-        assert_eq!(tokens.owner(&hash("old")).unwrap().name, "bob");
-        assert_eq!(tokens.owner(&hash(&token)).as_ref(), Some(&alice));
+    #[test]
+    fn token_is_not_added_to_a_full_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "#".repeat(usize::try_from(FILE_BYTES_MAX).unwrap() - 10)).unwrap();
+        let error =
+            add(file.path(), &Principal::new("bob", raft_rsm::Access::Read), "t").unwrap_err();
+        assert!(error.contains("would have more than"), "{error}");
+        read_valid(file.path()).unwrap();
     }
 
-    std::fs::write(&file, format!("\nwrite alice {token}")).unwrap();
-    let error = Tokens::open(file.path().to_owned()).unwrap_err();
-    assert!(error.contains("line 2") && !error.contains(&token), "{error}");
-}
+    #[test]
+    fn edited_file_keeps_its_tokens() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text =
+            format!("# team\r\n\r\n read\tbob  sha256:{} # laptop", hash("old").to_uppercase());
+        let alice = Principal::new("alice", raft_rsm::Access::Write);
+        let mut token = String::new();
+        for bytes in text::with_marks(&text) {
+            std::fs::write(&file, bytes).unwrap();
+            token = add(file.path(), &alice, "t").unwrap();
+            let tokens = Tokens::open(file.path().to_owned()).unwrap();
+            assert_eq!(tokens.owner(&hash("old")).unwrap().name, "bob");
+            assert_eq!(tokens.owner(&hash(&token)).as_ref(), Some(&alice));
+        }
 
-#[cfg(unix)]
-#[test]
-fn new_file_is_private_and_only_the_owner_can_change_an_old_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("tokens");
-    let owner = Principal::new("bob", raft_rsm::Access::Read);
-    add(&path, &owner, "t").unwrap();
-    assert!(test_support::readable_by_others(&path).is_empty());
-    test_support::open_to_all(&path);
-    add(&path, &owner, "t").unwrap();
-    assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o644);
-}
+        std::fs::write(&file, format!("\nwrite alice {token}")).unwrap();
+        let error = Tokens::open(file.path().to_owned()).unwrap_err();
+        assert!(error.contains("line 2") && !error.contains(&token), "{error}");
+    }
 
-#[test]
-fn token_in_the_place_of_the_path_is_not_shown() {
-    let secret = hash("any");
-    let error = Tokens::open(format!("t_{secret}").into()).unwrap_err();
-    assert!(error.contains("may be a secret") && !error.contains(&secret), "{error}");
+    #[cfg(unix)]
+    #[test]
+    fn new_file_is_private_and_only_the_owner_can_change_an_old_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tokens");
+        let owner = Principal::new("bob", raft_rsm::Access::Read);
+        add(&path, &owner, "t").unwrap();
+        assert!(test_support::readable_by_others(&path).is_empty());
+        test_support::open_to_all(&path);
+        add(&path, &owner, "t").unwrap();
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o644);
+    }
+
+    #[test]
+    fn token_in_the_place_of_the_path_is_not_shown() {
+        let secret = hash("any");
+        let error = Tokens::open(format!("t_{secret}").into()).unwrap_err();
+        assert!(error.contains("may be a secret") && !error.contains(&secret), "{error}");
+    }
 }

@@ -91,13 +91,12 @@ pub(super) struct TransferArgs {
 #[command(after_help = "\
 Nodes also take snapshots by themselves as their logs grow (see their option --snapshot-log-bytes).
 
-Exit code 0 means that the node of --id has a durable snapshot. Without --id, it means this of every reachable member, and \
-of at least one. A warning names each member that was left out. The exit code is 1 if a node has no new entries for a \
-snapshot, and 2 if a snapshot failed or no member can be reached.")]
+Exit code 0 means that the node of --id has a durable snapshot. Without --id, it means this of every member with a state. \
+The exit code is 1 if a node has no new entries for a snapshot, and 2 if a snapshot failed or a member cannot be reached.")]
 pub(super) struct SnapshotArgs {
     #[command(flatten)]
     client: ClientArgs,
-    /// Take a snapshot only on this node [default: on every reachable member]
+    /// Take a snapshot only on this node [default: on every member]
     #[arg(long, value_name = "ID")]
     id: Option<u64>,
     /// Print a JSON array with the id of each node and the last entry in its snapshot
@@ -412,10 +411,10 @@ pub(super) async fn snapshot(args: SnapshotArgs) -> Result<(), Failure> {
             Err(error) => return Err(Failure::environment(format!("node {id}: {error}"))),
         }
     }
-    for id in left_out {
-        stdio::tell(&format!(
-            "warning: node {id} cannot be reached as a member, and has taken no snapshot"
-        ));
+    if let Some(id) = left_out.first() {
+        return Err(Failure::environment(format!(
+            "node {id} cannot be reached as a member, and has taken no snapshot; start it, or choose a node with --id"
+        )));
     }
     recheck::warn(&recheck::look(&client).await);
     Ok(())

@@ -251,7 +251,15 @@ async fn back_up_several(
     let mut reported_at = Instant::now();
     for label in labels {
         let folder = set.folder(label.id);
-        let earlier = set.copy_of(label.cluster, label.id);
+        let mut earlier = set.copy_of(label.cluster, label.id);
+        // The host may have run since an interrupted backup.
+        let is_outdated = |copy: &mut Inspection| {
+            host.verify(label.id)
+                .is_ok_and(|it| it.damage.is_none() && it.state.terms.last() > copy.last())
+        };
+        if earlier.take_if(is_outdated).is_some() {
+            set.discard(label.cluster, &[label.id])?;
+        }
         match earlier.map_or_else(|| host.back_up(label, &folder, staging.path()), Ok) {
             Ok(copy) => _ = done.insert(label.id, Copied::of(&copy)),
             Err(error) => tell(&format!("warning: group {}: {}", label.id, with_causes(&error))),

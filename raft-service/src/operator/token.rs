@@ -65,11 +65,16 @@ fn read_back(file: &Path, token: &str) -> Result<(), String> {
     }
 }
 
-#[test]
-fn token_that_the_file_lacks_is_an_error() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let token = tokens::add(file.path(), &Principal::new("bob", Access::Read), "t").unwrap();
-    assert_eq!(read_back(file.path(), &token), Ok(()));
-    std::fs::write(&file, "").unwrap();
-    assert!(read_back(file.path(), &token).unwrap_err().contains("lacks the new token"));
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_that_the_file_lacks_is_an_error() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let token = tokens::add(file.path(), &Principal::new("bob", Access::Read), "t").unwrap();
+        assert_eq!(read_back(file.path(), &token), Ok(()));
+        std::fs::write(&file, "").unwrap();
+        assert!(read_back(file.path(), &token).unwrap_err().contains("lacks the new token"));
+    }
 }

@@ -17,7 +17,8 @@ use test_support::{ProcessCluster, eventually, wait_until};
 use crate::hosts::{Hosts, host_program, new_hosts};
 use crate::processes::{Counter, Programs, Query, Run, STRICT, exit_after, start};
 
-const REFUSAL: &str = "gives other responses";
+/// The first record after a changed command may be one of the responses, or of the state. Both refusals have this text.
+const REFUSAL: &str = "than the first run did";
 
 struct Supervised {
     command: Command,

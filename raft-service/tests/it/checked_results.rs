@@ -32,7 +32,7 @@ fn check_fails_and_commands_warn_while_a_voter_is_down() {
     let rows = site.raftctl("status --json").json();
     let findings = rows[2]["findings"].as_array().unwrap();
     assert!(findings.iter().any(|it| it["kind"] == "unreachable" && it["severity"] == "unsafe"));
-    let snapshot = site.raftctl("snapshot").fails(0, "node 3 cannot be reached as a member");
+    let snapshot = site.raftctl("snapshot").fails(2, "node 3 cannot be reached as a member");
     assert_eq!(snapshot.text().lines().count(), 2, "{snapshot:?}");
 
     site.launch(3, "--auto");

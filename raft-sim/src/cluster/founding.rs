@@ -76,7 +76,7 @@ impl AnyCluster {
     }
 
     /// Returns whether a node has data, or has had it when its volume went missing.
-    pub(super) fn is_founded(&self) -> bool {
+    pub(crate) fn is_founded(&self) -> bool {
         self.nodes().values().any(|node| node.incarnation.is_some())
     }
 

@@ -76,6 +76,9 @@ impl AnyCluster {
     pub(super) fn saw_version(&self, status: &Status) {
         let is_new =
             self.shared.in_force.fetch_max(status.version, Ordering::Relaxed) < status.version;
+        if is_new {
+            self.shared.first_version.get_or_init(|| status.version);
+        }
         if !is_new && status.role != Role::Leader {
             return;
         }
@@ -92,7 +95,15 @@ impl AnyCluster {
 
     pub(super) fn is_expected_version_stop(&self, id: NodeId, reason: &StopReason) -> bool {
         let newest = self.program().version();
-        self.nodes().get_mut(&id).is_some_and(|node| node.is_expected_version_stop(reason, newest))
+        let mut nodes = self.nodes();
+        let founders = nodes.values().filter(|it| !it.setup.is_spare).map(|it| it.versions.offered);
+        let founders = Vec::from_iter(founders);
+        let Some(node) = nodes.get_mut(&id) else { return false };
+        // A new cluster begins with the version of a majority, and does not wait long for the other founders.
+        let is_newer = |version: &&u32| **version > node.versions.now.max(1);
+        node.versions.was_outside |= founders.iter().filter(is_newer).count() * 2 > founders.len()
+            && self.shared.first_version.get().is_none_or(|it| is_newer(&it));
+        node.is_expected_version_stop(reason, newest)
     }
 }
 

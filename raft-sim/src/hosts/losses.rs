@@ -30,7 +30,7 @@ pub(super) const LOSSES: [Loss; 5] = [
     ("deleted or replaced directory", |world, id, random| world.lose_directory(id, random).boxed()),
     ("bit rot", |world, id, random| world.rot(id, random).boxed()),
     ("lost sector", |world, id, random| world.lose_sector(id, random).boxed()),
-    ("old copy", |world, id, _| async move { world.roll_back(id, true) }.boxed()),
+    ("old copy", |world, id, random| world.draw_old_copy(id, random).boxed()),
 ];
 
 /// Only the machines of `raft-sim hosts` have rows.
@@ -289,13 +289,31 @@ impl World {
     /// Restarts the host on the copy that [`World::copy_disk`] has made. If `verifies` is set, the host has
     /// the option `verify_start` from now on, which makes an old copy safe under any other fault.
     pub fn roll_back(&self, id: NodeId, verifies: bool) {
+        self.restore_copy(id, verifies);
+        self.start(id);
+    }
+
+    /// Half of the old copies are made file by file. The host must notice such a copy without `verify_start`.
+    async fn draw_old_copy(&self, id: NodeId, random: &mut Random) {
+        self.restore_copy(id, true);
+        // The disk may have been too full for the times.
+        let times = self.disks[&id].read_file("/shared/birth-time".as_ref());
+        if times.is_some_and(|it| !it.is_empty()) && random.fork("files").chance(0.5) {
+            self.count("old copies of single files");
+            self.disks[&id].renew_birth_times();
+            lock(&self.copied).insert(id);
+        }
+        self.start(id);
+    }
+
+    fn restore_copy(&self, id: NodeId, verifies: bool) {
         self.crash(id, Crash::Killed);
         self.disks[&id].restore(lock(&self.copy).take().unwrap());
+        lock(&self.copied).remove(&id);
         self.note_lost_replicas(id);
         self.watch.rolled_back(id);
         lock(&self.verifying).extend(verifies.then_some(id));
         lock(&self.verified).remove(&id);
-        self.start(id);
     }
 
     /// Regularly restarts the hosts that wait needlessly because of `verify_start`, as an operator would. The

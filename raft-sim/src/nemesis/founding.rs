@@ -21,6 +21,9 @@ use crate::random::Random;
 /// The share of the runs in which the nodes start automatically.
 const AUTOMATIC: f64 = 0.3;
 
+/// The share of those runs in which one founder is late.
+const LATE: f64 = 0.3;
+
 /// The share of the other runs in which the nodes start with `Begin::Anew` and `Begin::Join`.
 const EXPLICIT: f64 = 0.7;
 
@@ -51,6 +54,11 @@ impl Nemesis {
         if bounds.faults.automatic_starts && random.chance(AUTOMATIC) {
             self.cluster.set_first_start(FirstStart::Automatic);
             self.disturb_founding(random.fork("faults"), until);
+            if self.cluster.listed().len() > 2 && random.fork("late").chance(LATE) {
+                let back_at = random.fork("return").duration(&(Duration::ZERO..until));
+                let task = self.clone().delay_founder(back_at, until).map(drop);
+                self.cluster.executor().spawn(WORLD, "fault", task.boxed());
+            }
         } else if bounds.draws_settings && random.chance(EXPLICIT) {
             self.cluster.set_first_start(FirstStart::Explicit { has_id: random.chance(0.3) });
             if bounds.faults.kills && bounds.faults.power_losses && random.chance(0.5) {
@@ -102,6 +110,26 @@ impl Nemesis {
         volumes.into_iter().for_each(|(id, volume)| cluster.disk(id).restore(volume));
         ids.iter().for_each(|id| self.start(*id));
         self.emit(Event::FaultEnded { kind });
+    }
+
+    /// Keeps a founder that has agreed, but has no data yet, down until `back_at`. However the members change meanwhile,
+    /// it must then begin with voters. Otherwise it could not help to elect a leader.
+    async fn delay_founder(self, back_at: Duration, until: Duration) -> Option<()> {
+        let cluster = &self.cluster;
+        let is_late = |id: &NodeId| cluster.is_founded() && cluster.is_waiting(*id);
+        let id = self.when(back_at, || cluster.listed().into_iter().find(is_late)).await?;
+        self.emit_fault("late founder", format!("node {id}"));
+        self.keep_down(id);
+        cluster.sleep(back_at.saturating_sub(cluster.now())).await;
+        self.let_start(id);
+        let named = self.committed().filter(|_| self.is_idle())?.member(id)?.incarnation?;
+        // This holds back further changes of the members.
+        self.operator().wiped.insert((id, true));
+        let status = self.when(until, || cluster.status(id)).await;
+        self.operator().wiped.remove(&(id, true));
+        let status = status.filter(|it| it.incarnation == named && it.lost.is_none())?;
+        assert!(!status.configuration.voters().is_empty(), "the late founder {id} cannot vote");
+        Some(())
     }
 
     fn disturb_founding(&self, mut random: Random, until: Duration) {

@@ -12,6 +12,7 @@ use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId};
 
 use super::Nemesis;
 use super::operator::POLL_INTERVAL;
+use crate::checkers::LEADER_WITHIN;
 use crate::event::{Crash, Event};
 use crate::executor::WORLD;
 use crate::random::Random;
@@ -188,12 +189,33 @@ impl Nemesis {
                 .iter()
                 .any(|(id, life)| *id == node && self.cluster.life(node) == Some(*life));
             if has_recovered || (reason.contains(BIRTH_TIME) && !self.verifies_start(node)) {
-                self.cluster.count("verifications that the operator ends");
-                self.cluster.crash(node, Crash::Killed);
-                let _ = self.cluster.disk(node).mount().remove(BIRTH_TIME.as_ref());
-                self.start(node);
+                self.skip_verification(node);
             }
         }
+    }
+
+    /// A suspect sole voter waits for all listed nodes, because its data may be older than their membership. One that has
+    /// no data never answers. So if the voter's data is current, the operator takes the way out that its status names.
+    pub(super) async fn release_sole_voter(self) {
+        let cluster = &self.cluster;
+        let is_stuck = |own: &Status| {
+            votes_alone(&own.configuration, own.id)
+                && own.waits_for.as_ref().is_some_and(|it| it.contains(BIRTH_TIME))
+                && !self.operator().wiped.contains(&(own.id, true))
+                && cluster.ids().into_iter().any(|id| cluster.is_waiting(id))
+        };
+        let stuck =
+            || cluster.running().into_iter().filter_map(|id| cluster.status(id)).find(is_stuck);
+        if let Some(own) = self.when(cluster.now() + LEADER_WITHIN, stuck).await {
+            self.skip_verification(own.id);
+        }
+    }
+
+    fn skip_verification(&self, node: NodeId) {
+        self.cluster.count("verifications that the operator ends");
+        self.cluster.crash(node, Crash::Killed);
+        let _ = self.cluster.disk(node).mount().remove(BIRTH_TIME.as_ref());
+        self.start(node);
     }
 
     /// Whether the node has recovered from its rollback. Its disk must again hold the entries that it had in

@@ -2,7 +2,6 @@
 //! back.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -145,12 +144,6 @@ impl Connector for ClientConnector {
         if let Some(nodes) = &mut *self.nodes.lock().unwrap_or_else(PoisonError::into_inner) {
             nodes.extend(learned.iter().map(|(id, _)| *id));
         }
-    }
-}
-
-impl fmt::Debug for ClientConnector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientConnector").field("client", &self.client).finish_non_exhaustive()
     }
 }
 

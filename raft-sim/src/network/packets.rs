@@ -1,6 +1,5 @@
 //! The transport of a node: carries packets from node to node.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,12 +75,6 @@ impl Transport for NodeTransport {
     async fn shutdown(&self) {
         self.network.finish_calls(self.node, self.life).await;
         self.network.end(self.node, Some(self.life), Crash::Killed);
-    }
-}
-
-impl fmt::Debug for NodeTransport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeTransport").field("node", &self.node).finish_non_exhaustive()
     }
 }
 

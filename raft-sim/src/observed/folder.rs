@@ -215,12 +215,6 @@ impl<M: StateMachine> Folder<M> {
     }
 }
 
-impl<M> std::fmt::Debug for Folder<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Folder").finish_non_exhaustive()
-    }
-}
-
 pub(super) fn image_of(machine: &impl StateMachine) -> io::Result<Vec<u8>> {
     let mut image = Vec::new();
     machine.snapshot().write_to(&mut image).map(|()| image)

@@ -31,7 +31,6 @@ const STALL_PROBABILITY: f64 = 0.02;
 
 /// A user's state machine that reports to the simulator what it applies and restores. The inner
 /// machine is shared, so that the simulator can read its state between two steps.
-#[derive(Debug)]
 pub struct ObservedMachine<M> {
     machine: Arc<Mutex<M>>,
     observer: Observer,
@@ -53,6 +52,12 @@ pub struct ObservedMachine<M> {
     has_faulty_migration: bool,
     /// The term of the latest successful trial of migrations, and whether a command has followed that trial.
     trial: Option<(Term, bool)>,
+}
+
+impl<M> std::fmt::Debug for ObservedMachine<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ObservedMachine").finish_non_exhaustive()
+    }
 }
 
 impl<M> ObservedMachine<M> {

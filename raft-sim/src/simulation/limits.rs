@@ -13,12 +13,7 @@ pub(super) fn budgets(setups: &[NodeSetup]) -> BudgetsChecker {
     /// First, the log size that a node computes can be off by a sixteenth or by a few hundred bytes. Second,
     /// a node cannot compact entries that are not applied yet.
     const LOG_BYTES_MORE: u64 = 8 * 1024;
-    let mut budgets = Budgets {
-        packet_bytes_max: 0,
-        log_bytes_max: 0,
-        tail_bytes_max: 0,
-        heartbeats_a_second_max: 0,
-    };
+    let mut budgets = Budgets::default();
     for setup in setups {
         let options = &setup.options;
         let limits = &setup.options.core.limits;

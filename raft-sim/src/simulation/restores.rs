@@ -29,7 +29,7 @@ use super::story::catch_up;
 use super::{Failure, OPERATION_MAX, OVERTIME_MAX, RECOVERED_WITHIN, Run};
 use crate::checkers::{self, LEADER_WITHIN, Longest};
 use crate::cluster::{AnyCluster, Program};
-use crate::event::{Event, Listener};
+use crate::event::Listener;
 use crate::executor::WORLD;
 use crate::faults::{Beside, Change, Fault, Faults, Planned};
 use crate::nemesis::Nemesis;
@@ -151,7 +151,7 @@ impl Restores {
                         return recorder.violate(cluster.now(), &checker, problem);
                     }
                 };
-                emit(&*recorder, cluster.now(), kind, what);
+                cluster.emit_fault(kind, what);
             };
             run.executor.spawn(WORLD, "fault", task.boxed());
         }
@@ -168,7 +168,7 @@ impl Restores {
             let Some((place, backup)) = backups.get(self.random.index(backups.len())) else {
                 return;
             };
-            let emit = |kind, what| emit(&*run.recorder, run.executor.now(), kind, what);
+            let emit = |kind, what| run.cluster.emit_fault(kind, what);
             let kind = if number == 0 { "restore" } else { "restore (repeated)" };
             let restored = backup.refuses_damage(&mut self.random).and_then(|damage| {
                 emit("restore (cut backup)", damage);
@@ -292,11 +292,6 @@ impl Restores {
         }
         plan
     }
-}
-
-fn emit(listener: &dyn Listener, now: Duration, kind: &'static str, what: String) {
-    listener.event(now, Event::Fault { kind, what });
-    listener.event(now, Event::FaultEnded { kind });
 }
 
 /// The phases of a restored cluster's run. The run ends when the faults are over and a command has

@@ -92,7 +92,7 @@ fn forgetful_node_verifies_its_next_start() {
     fs::rename(site.path("image"), site.path(forgetful)).unwrap();
     site.start(forgetful);
     let file = site.path(forgetful).join("birth-time");
-    eventually("the mark", || fs::read_to_string(&file).ok().filter(|it| it.contains("suspect")));
+    eventually("the mark", || fs::read_to_string(&file).ok().filter(|it| it.contains(" 0\n")));
     site.restart(forgetful);
     assert_eq!(way_out(&site, forgetful), file);
     site.start(other);

@@ -94,7 +94,11 @@ fn page_opens_the_reason_of_an_older_failed_job() {
     }
     browser.open(&format!("http://{address}/"));
     browser.shows("#jobs", "reason");
-    browser.evaluate("[...document.querySelectorAll('#jobs a')].at(-1).click()");
+    browser.evaluate("[...document.querySelectorAll('#jobs a')].at(-1).focus()");
+    cluster.submit(&Folder::of_the_book(1, 1), &[]).ok();
+    browser.wait_for("document.querySelectorAll('#jobs tbody tr').length === 7");
+    assert_eq!(browser.evaluate("document.activeElement.textContent"), "reason");
+    browser.evaluate("document.activeElement.click()");
     browser.shows("#found .warning", "it would not");
     browser.evaluate("location.hash = 99999");
     browser.shows("#found", "Job 99999 does not exist");

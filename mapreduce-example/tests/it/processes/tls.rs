@@ -22,19 +22,18 @@ fn job_runs_over_tls() {
     start_as("read", &submit).end().fails_last(1, &["needs the role write"]);
     cluster.run(&["jobs"]).fails_last(2, &["requires TLS"]);
     let plain = Process::start(&mut cluster.command(&["worker"]));
-    for (worker, reason) in
-        [(start_as("read", &["worker"]), "needs the role write"), (plain, "requires TLS")]
-    {
+    let reader = start_as("read", &["worker", "--folder", "."]);
+    for (worker, reason) in [(reader, "needs the role write"), (plain, "requires TLS")] {
         let line = worker.hears(|line| line.contains(reason).then(|| line.to_owned()));
         assert!(!line.contains("does not answer"), "{line}");
     }
     let mut elsewhere = folder.dir.path().display().to_string();
     elsewhere.pop();
-    for args in [&["worker"][..], &["worker", "--folder", &elsewhere]] {
-        let _worker = start_as("write", args);
-        let once = [&submit[..], &["--failures", "1"]].concat();
-        start_as("write", &once).end().fails_last(1, &["may not use it", "--folder"]);
-    }
+    start_as("write", &["worker"]).end().fails_last(2, &["needs --folder"]);
+    let confined = start_as("write", &["worker", "--folder", &elsewhere]);
+    let once = [&submit[..], &["--failures", "1"]].concat();
+    start_as("write", &once).end().fails_last(1, &["may not use it", "--folder"]);
+    drop(confined);
     let _worker = start_as("write", &["worker", "--folder", folder.dir.path().to_str().unwrap()]);
     start_as("write", &submit).end().ok();
     folder.assert_is_done("word-count", &[]);

@@ -27,6 +27,8 @@ pub(super) struct Replay {
     /// The length of each segment in bytes, by segment number. For the last segment, this is the end of its
     /// last valid record.
     pub(super) lengths: BTreeMap<u64, u64>,
+    /// The segments before this number are leftovers.
+    pub(super) first: u64,
     pub(super) next_sequence: u64,
     /// The oldest segment that the log needs, according to the last record. If the oldest segment on the disk
     /// has a higher number, a file is missing.
@@ -116,6 +118,9 @@ impl Mending {
 impl Replay {
     /// Reads all segments. `marked` is the sequence number in the sync marker. After each segment, `mend` is
     /// called with the writes that would restore the segment's damaged headers and lists.
+    ///
+    /// A copy in several passes keeps segments that the host has removed in between. They do not fit to the later ones,
+    /// and are left out if the last record shows that the log does not need them.
     pub(super) fn read(
         segments: &Segments,
         marked: u64,
@@ -123,17 +128,23 @@ impl Replay {
     ) -> Result<Replay, StorageError> {
         let all = segments.all();
         let missing = |text| StorageError::damaged(&segments.dir, 0, text);
-        let first = *all.first().ok_or_else(|| missing("it has no files"))?;
         // A new log begins with segment number 1.
-        let mut replay = Replay { next_sequence: first, oldest: 1, ..Replay::default() };
+        let from = |first| Replay { first, next_sequence: first, oldest: 1, ..Replay::default() };
+        let mut replay = from(*all.first().ok_or_else(|| missing("it has no files"))?);
+        let mut damage = None;
         for (at, segment) in all.iter().enumerate() {
-            let synced = all.get(at + 1).map_or(marked, |next| next - 1);
-            let is_last = at + 1 == all.len();
-            let mending = replay.read_segment(segments, *segment, synced, is_last)?;
-            mend(mending)?;
+            let next = all.get(at + 1);
+            let synced = next.map_or(marked, |next| next - 1);
+            match (replay.read_segment(segments, *segment, synced, next.is_none()), next) {
+                (Err(error @ StorageError::Damaged { .. }), Some(next)) => {
+                    damage = Some(error);
+                    replay = from(*next);
+                }
+                (mending, _) => mend(mending?)?,
+            }
         }
-        if replay.oldest < first {
-            return Err(missing("its oldest file is missing"));
+        if replay.oldest < replay.first {
+            return Err(damage.unwrap_or_else(|| missing("its oldest file is missing")));
         }
         replay.index.remove_unfinished();
         Ok(replay)

@@ -174,6 +174,22 @@ fn lost_range_is_repaired_and_lost_file_is_refused() {
     assert!(repairs > 0);
 }
 
+#[test]
+fn segments_from_an_earlier_pass_of_a_copy_are_removed() {
+    let (disk, mut story) = small_log(2);
+    let early = Vec::from_iter(segments(&disk).into_iter().map(|it| (disk.contents(&it), it)));
+    let host = Host::open(&disk).unwrap();
+    (0..90).for_each(|_| story.step(&host).unwrap());
+    drop(host);
+    disk.kill();
+    let leftovers = early.iter().filter(|(_, path)| !segments(&disk).contains(path));
+    let leftovers = Vec::from_iter(leftovers);
+    assert!(leftovers.len() > 1);
+    leftovers.iter().for_each(|(contents, path)| disk.put(path, contents));
+    assert_eq!(Host::open(&disk).unwrap().views(), story.views());
+    assert!(leftovers.iter().all(|(_, path)| !segments(&disk).contains(path)));
+}
+
 fn copy_of(segment: &Path) -> PathBuf {
     Path::new("/shared/lists").join(segment.file_name().unwrap())
 }

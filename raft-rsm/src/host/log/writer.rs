@@ -126,13 +126,17 @@ impl Writer {
         file.sync().map_err(StorageError::io("sync", &path))?;
         let sequence = replay.next_sequence;
         let own = dir.owner.identity.incarnation;
+        let marker = MarkerFile::open(&*env.fs, &segments.dir, own, SyncMarker::of(sequence - 1))?;
+        // The record that makes the leftover segments needless is durable and marked now.
+        let mut leftovers = segments.all().into_iter().filter(|it| *it < replay.first);
+        leftovers.try_for_each(|it| segments.remove(it))?;
         let mut writer = Writer {
             file,
             segment,
             next: Place { sequence, offset, salt: segments.salt(segment) },
             length: offset,
             lengths: Lengths::new(replay.lengths.range(..segment).map(|(at, bytes)| (*at, *bytes))),
-            marker: MarkerFile::open(&*env.fs, &segments.dir, own, SyncMarker::of(sequence - 1))?,
+            marker,
             lists: Lists::open(segments)?,
             space: Space::new(env),
             batch: Vec::new(),

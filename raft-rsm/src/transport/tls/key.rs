@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex};
 
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, Error, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SanType, SerialNumber,
+    BasicConstraints, CertificateParams, CidrSubnet, DnType, Error, GeneralSubtree, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, NameConstraints, SanType, SerialNumber,
 };
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -26,6 +26,7 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use super::credentials::provider;
 use crate::Principal;
 use crate::maps::SmallMap;
+use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::sync::lock;
 
 /// Marks both certificates of a cluster key. Its holder may be any node, and is an operator.
@@ -33,6 +34,10 @@ pub(super) const URI: &str = "raft://cluster/all";
 
 /// The host name that a connection to any node asks for. So the key fits every address.
 pub(super) const HOST: &str = "raft";
+
+/// The hosts of every node. A client dials a loopback address if it comes through a tunnel or a container's published
+/// port.
+const COMMON_HOSTS: [&str; 4] = [HOST, "localhost", "127.0.0.1", "::1"];
 
 /// The maximum number of remembered certificates for HTTPS. Clients choose the names, so at the limit all are
 /// forgotten.
@@ -72,6 +77,21 @@ impl Signer {
         file_text(&params, &new_key()?, &self.issuer)
     }
 
+    /// Returns the authority's certificate, with name constraints that permit only these hosts and [`COMMON_HOSTS`].
+    pub(super) fn authority_for(&self, hosts: &[String]) -> Result<String, Error> {
+        let subtree = |host: &str| match host.parse() {
+            Ok(ip) => GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, 128)),
+            Err(_) => GeneralSubtree::DnsName(host.to_owned()),
+        };
+        let permitted_subtrees =
+            hosts.iter().map(String::as_str).chain(COMMON_HOSTS).map(subtree).collect();
+        let mut params = authority_params(self.issuer.key())?;
+        params.name_constraints =
+            Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+        params.extended_key_usages = vec![ServerAuth];
+        Ok(params.self_signed(self.issuer.key())?.pem())
+    }
+
     /// Returns a server's certificate for these hosts. It has no URI, so it gives no role.
     fn certificate_for(&self, hosts: Vec<String>) -> Result<Arc<CertifiedKey>, Error> {
         let mut issued = lock(&self.issued);
@@ -100,12 +120,11 @@ pub(super) struct AnyName {
 
 impl ResolvesServerCert for AnyName {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        // A client dials a loopback address if it comes through a tunnel or a container's published port.
-        let fixed = [HOST, "localhost", "127.0.0.1", "::1"];
-        let own = self.hosts.iter().map(String::as_str).filter(|host| host.is_ascii());
+        let is_dialled = |host: &&str| host.is_ascii() && !["0.0.0.0", "::"].contains(host);
+        let own = self.hosts.iter().map(String::as_str).filter(is_dialled);
         let hosts = match hello.server_name() {
             Some(name) => vec![name.to_owned()],
-            None => own.chain(fixed).map(str::to_owned).collect(),
+            None => own.chain(COMMON_HOSTS).map(str::to_owned).collect(),
         };
         self.signer.certificate_for(hosts).ok()
     }
@@ -175,6 +194,8 @@ pub(super) fn write_new(path: &Path, text: &str) -> io::Result<()> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut file = options.write(true).create_new(true).open(path)?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    let written = written
+        .and_then(|()| StdFileSystem.sync_dir(&Path::new(".").join(path).with_file_name(".")));
     // An incomplete file would block the next attempt.
     written.inspect_err(|_| drop(fs::remove_file(path)))
 }

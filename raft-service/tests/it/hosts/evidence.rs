@@ -208,3 +208,20 @@ fn host_answers_probes_while_its_start_waits() {
     fs::remove_file(hosts.path(super::BLOCKS_START)).unwrap();
     wait_until("readiness", || http.get("/readyz").status == 200);
 }
+
+#[test]
+fn repeated_backup_of_a_stopped_host_replaces_an_outdated_copy() {
+    let mut hosts = running_hosts(1);
+    create_marked_group(&hosts, "1");
+    hosts.kill(1);
+    hosts.json("backup --data node1 --to all");
+    // The backup now looks interrupted.
+    fs::remove_file(hosts.path("all/groups")).unwrap();
+    hosts.start_host(1, "");
+    block_on(hosts.group(1).session().propose(&"late".to_owned())).unwrap();
+    hosts.kill(1);
+    hosts.json("backup --data node1 --to all");
+    let log = hosts.raftctl("inspect --data all/1 --entries 1.. --json").run().ok();
+    let stored = hosts.raftctl("inspect --data node1 --group 1 --entries 1.. --json").run().ok();
+    assert_eq!(log.text().lines().count(), stored.text().lines().count());
+}

@@ -19,30 +19,32 @@ use super::{open_stream, read_until};
 use crate::http::cluster;
 use crate::process::{Cluster, run};
 
-fn certs() -> tempfile::TempDir {
+fn keys() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let out = dir.path().display().to_string();
-    run(&["certs", "--out", &out, "--cluster", "1=127.0.0.1:1", "--host", "nodes"]).ok();
+    let [key, own] =
+        ["cluster.key", "write.key"].map(|it| format!("{}/{it}", dir.path().display()));
+    run(&["key", &key]).ok();
+    run(&["key", &own, "--role", "write", "--signed-by", &key]).ok();
     dir
 }
 
-fn ready_node(certs: &Path) -> Cluster {
-    let cluster = cluster(1, &["--tls", &certs.join("node1").display().to_string()]);
+fn ready_node(keys: &Path) -> Cluster {
+    let cluster = cluster(1, &["--tls", &keys.join("cluster.key").display().to_string()]);
     wait_until("a ready node", || get(cluster.http(1), "/readyz").status == 200);
     cluster
 }
 
-fn start(kind: Kind, nodes: [&str; 3], certs: &Path) -> Option<Proxy> {
-    Configuration::round_robin(kind, nodes, certs).start()
+fn start(kind: Kind, nodes: [&str; 3], keys: &Path) -> Option<Proxy> {
+    Configuration::round_robin(kind, nodes, keys).start()
 }
 
 /// The first lines of the requests that the mock nodes have received.
 type Arrivals = Arc<Mutex<Vec<String>>>;
 
-/// Starts a server with the certificate of node 1, and returns its address.
-fn mock_node(certs: &Path, arrivals: &Arrivals) -> String {
-    let certificate = CertificateDer::from_pem_file(certs.join("node1/tls.crt")).unwrap();
-    let key = PrivateKeyDer::from_pem_file(certs.join("node1/tls.key")).unwrap();
+/// Starts a server with the cluster key, and returns its address.
+fn mock_node(keys: &Path, arrivals: &Arrivals) -> String {
+    let certificate = CertificateDer::from_pem_file(keys.join("cluster.key")).unwrap();
+    let key = PrivateKeyDer::from_pem_file(keys.join("cluster.key")).unwrap();
     #[allow(deprecated, reason = "the node uses ring too")]
     let config = ServerConfig::builder_with_provider(crypto::ring::default_provider().into())
         .with_safe_default_protocol_versions()
@@ -103,12 +105,12 @@ fn ask_second(proxy: &str, method: &str, path: &str, body: &[u8]) -> Response {
 /// The client must get a response, because many clients repeat a request if a reused connection just ends.
 #[test]
 fn proxies_repeat_no_write_that_a_node_has_received() {
-    let certs = certs();
+    let keys = keys();
     for kind in Kind::ALL {
         let arrivals = Arrivals::default();
-        let nodes: [String; 3] = std::array::from_fn(|_| mock_node(certs.path(), &arrivals));
+        let nodes: [String; 3] = std::array::from_fn(|_| mock_node(keys.path(), &arrivals));
         let nodes = nodes.each_ref().map(String::as_str);
-        let Some(proxy) = start(kind, nodes, certs.path()) else { continue };
+        let Some(proxy) = start(kind, nodes, keys.path()) else { continue };
         for (method, body) in [("PUT", "value"), ("DELETE", ""), ("POST", "value")] {
             // nginx avoids a node for a second after a failure, and may have no node left.
             let (count, response) = eventually("the write reaches a node", || {
@@ -124,13 +126,13 @@ fn proxies_repeat_no_write_that_a_node_has_received() {
 
 #[test]
 fn proxies_pass_a_write_on_if_a_node_is_down() {
-    let certs = certs();
+    let keys = keys();
     for kind in Kind::ALL {
         let arrivals = Arrivals::default();
         let down = free_address();
-        let [second, third] = std::array::from_fn(|_| mock_node(certs.path(), &arrivals));
+        let [second, third] = std::array::from_fn(|_| mock_node(keys.path(), &arrivals));
         let nodes = [down.as_str(), second.as_str(), third.as_str()];
-        let Some(proxy) = start(kind, nodes, certs.path()) else { continue };
+        let Some(proxy) = start(kind, nodes, keys.path()) else { continue };
         for _ in 0..3 {
             put(&proxy.address, "/a%2F..%2Fb", b"value").is(200);
         }
@@ -142,16 +144,16 @@ fn proxies_pass_a_write_on_if_a_node_is_down() {
 
 #[test]
 fn proxies_pass_all_keys_events_and_largest_requests() {
-    let certs = certs();
+    let keys = keys();
     let long = "ä".repeat(2048);
     // These are in the order of a listing.
-    let keys = [".", "..", "100%", "a b?#", "a/../b", "a//b", long.as_str()];
+    let texts = [".", "..", "100%", "a b?#", "a/../b", "a//b", long.as_str()];
     for kind in Kind::ALL {
-        let cluster = ready_node(certs.path());
-        let Some(proxy) = start(kind, [cluster.http(1); 3], certs.path()) else { continue };
+        let cluster = ready_node(keys.path());
+        let Some(proxy) = start(kind, [cluster.http(1); 3], keys.path()) else { continue };
         let proxy = proxy.address.as_str();
         let mut watch = open_stream(proxy, "/v1/watch");
-        for key in keys {
+        for key in texts {
             let encoded: Vec<_> = key.bytes().map(|byte| format!("%{byte:02X}")).collect();
             put(proxy, &format!("/v1/kv/{}", encoded.concat()), b"v").is(201);
         }
@@ -159,7 +161,7 @@ fn proxies_pass_all_keys_events_and_largest_requests() {
         let page = get(proxy, "/v1/kv").is(200).json();
         let entries = page["entries"].as_array().unwrap();
         let stored: Vec<_> = entries.iter().map(|entry| entry["key"].as_str().unwrap()).collect();
-        assert_eq!(stored, keys, "{kind:?}");
+        assert_eq!(stored, texts, "{kind:?}");
 
         let value = "AAAA".repeat(1024 * 1024 / 3);
         let body = json!({ "writes": [{ "put": { "key": "large", "value_base64": value } }] });
@@ -174,9 +176,9 @@ fn proxies_pass_all_keys_events_and_largest_requests() {
 #[test]
 #[ignore = "it takes long, so .ci/long runs it"]
 fn quiet_watch_outlasts_the_time_limits_of_proxies() {
-    let certs = certs();
-    let cluster = ready_node(certs.path());
-    let proxies = Kind::ALL.map(|kind| start(kind, [cluster.http(1); 3], certs.path()));
+    let keys = keys();
+    let cluster = ready_node(keys.path());
+    let proxies = Kind::ALL.map(|kind| start(kind, [cluster.http(1); 3], keys.path()));
     let mut watches: Vec<_> =
         proxies.iter().flatten().map(|proxy| open_stream(&proxy.address, "/v1/watch")).collect();
     // The longest of these limits is a minute.

@@ -112,7 +112,13 @@ async fn launch(
     let log = Arc::clone(&parts.log);
     let options = Arc::clone(&parts.options);
     let may_rebuild = !replica.progress.read(|it| it.lacked_source);
+    let birth_time = Arc::clone(&parts.birth_time);
+    // A copy may be older than a group, whose founder then looks new.
+    let is_suspect = birth_time.is_copy && replica.age == Age::Stored;
     let open = move || {
+        if is_suspect && birth_time.set_suspect(group, true) {
+            birth_time.store();
+        }
         let storage = log.storage(group)?;
         let (mut machine, database) = inspect(make(group), &storage, may_rebuild)?;
         let mut damage = storage.verify(database.as_ref().map(|it| it.last))?;
@@ -132,8 +138,6 @@ async fn launch(
         if machine.machine.commits() {
             replica.reach(|it| it.has_database = true);
         }
-        // A copy may be older than a group, whose founder then looks new.
-        options.verify_start |= parts.birth_time.is_copy;
         options.verify_start &= replica.age == Age::Stored;
         if let Some(mut damage) = damage {
             // Release the permit, so that another replica can start. The search for a voter that can send the
