@@ -61,7 +61,7 @@ fn coordinator_page_is_read_only_and_plain_without_tokens() {
         assert_eq!(request(http, &format!("GET {path}")), 200, "{path}");
     }
     assert_eq!(request(http, "POST /v1/commands"), 404);
-    assert_eq!(start("worker --slots 2 --tls certs/write").1["slots"], 2);
+    assert_eq!(start("worker --slots 2 --folder . --tls certs/write").1["slots"], 2);
     node.signal(if is_ignored(1) || !cfg!(target_os = "linux") { "TERM" } else { "HUP" });
     assert_eq!(node.wait(), 0);
 
