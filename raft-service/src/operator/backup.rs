@@ -1,7 +1,7 @@
 //! The command `backup`: copies the data of a node, and fails if the copy is outdated.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -17,12 +17,13 @@ use tempfile::TempDir;
 
 use super::Client;
 use super::bucket::Bucket;
-use super::currency::{Reached, Remarks};
+use super::currency::{ELECTION_WAIT, Reached, Remarks};
 use super::group_list::{GroupList, groups};
 use super::inspect::{summary_json, summary_text};
+use super::members::pause;
 use super::stopped_host;
 use super::try_restore::Checked;
-use super::view::{addresses, ask_all, freshest, no_members, reason, tls_refusals};
+use super::view::{Statuses, addresses, ask_all, freshest, no_members, reason, tls_refusals};
 use crate::addresses::list;
 use crate::client::{Trust, for_each_node};
 use crate::command_line::named;
@@ -279,7 +280,7 @@ async fn over_network(
 ) -> Result<(Inspection, Answers), Failure> {
     let options = for_each_node(args.trust.options(list.clone())?, args.timeout);
     let client: Client = options.deadline(args.timeout.max(COPY_PAUSE_MAX)).connect();
-    let answers = ask_all(&client).await.map_err(|error| no_members([error]))?;
+    let answers = after_election(&client).await.map_err(|error| no_members([error]))?;
     let Some(freshest) = freshest(&answers) else {
         return Err(no_members(answers.into_values().filter_map(Result::err)));
     };
@@ -297,6 +298,19 @@ async fn over_network(
     let answers = Answers { statuses, tls_refusal, is_of_backup: false };
     answers.await_source(&client, |it| it.id == node).await;
     Ok((download(&client, node, dir).await?, answers))
+}
+
+async fn after_election(client: &Client) -> Result<Statuses, ClientError> {
+    let ends_at = Instant::now() + ELECTION_WAIT;
+    loop {
+        let answers = ask_all(client).await?;
+        let running = answers.values().flatten().filter(|it| it.running).count();
+        let is_electing =
+            |it: &Status| it.role != Role::Leader && running * 2 > it.configuration.voters().len();
+        if !freshest(&answers).is_some_and(is_electing) || !pause(ends_at).await {
+            return Ok(answers);
+        }
+    }
 }
 
 /// Copies the data of `node` into `dir`, with a progress bar.
@@ -388,7 +402,7 @@ async fn from_directory(
 /// directory `source`.
 async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
     let members = source.configuration().map_or_default(|it| it.members());
-    let answers = match ask_all(client).await {
+    let answers = match after_election(client).await {
         Ok(answers) => answers,
         Err(error) => {
             let tls_refusal = error.is_tls_refusal().then(|| reason(&error));

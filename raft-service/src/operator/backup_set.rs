@@ -204,29 +204,34 @@ fn create_durably(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-#[test]
-fn second_backup_of_a_set_is_refused_while_the_first_runs() {
-    let dir = tempfile::tempdir().unwrap();
-    let to = dir.path().join("new/set");
-    let _first = BackupSet::begin(&to).unwrap();
-    let refusal = BackupSet::begin(&to).err().unwrap().to_string();
-    assert!(refusal.contains("another program is writing"), "{refusal}");
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-#[test]
-fn set_is_complete_only_with_its_index() {
-    let dir = tempfile::tempdir().unwrap();
-    // An interrupted backup has left these.
-    std::fs::create_dir(dir.path().join("7")).unwrap();
-    std::fs::write(dir.path().join(LOCK), "").unwrap();
-    let set = BackupSet::begin(dir.path()).unwrap();
-    assert!(set.groups().is_err());
-    set.complete(&[7, 9].map(GroupId), &[GroupId(8)]).unwrap();
-    assert_eq!(set.destroyed().unwrap(), [GroupId(8)]);
-    assert!(set.refuse_other_files().is_err());
-    assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
-    for bytes in crate::text::with_marks("7\r\n\r\n9") {
-        std::fs::write(dir.path().join(INDEX), bytes).unwrap();
+    #[test]
+    fn second_backup_of_a_set_is_refused_while_the_first_runs() {
+        let dir = tempfile::tempdir().unwrap();
+        let to = dir.path().join("new/set");
+        let _first = BackupSet::begin(&to).unwrap();
+        let refusal = BackupSet::begin(&to).err().unwrap().to_string();
+        assert!(refusal.contains("another program is writing"), "{refusal}");
+    }
+
+    #[test]
+    fn set_is_complete_only_with_its_index() {
+        let dir = tempfile::tempdir().unwrap();
+        // An interrupted backup has left these.
+        std::fs::create_dir(dir.path().join("7")).unwrap();
+        std::fs::write(dir.path().join(LOCK), "").unwrap();
+        let set = BackupSet::begin(dir.path()).unwrap();
+        assert!(set.groups().is_err());
+        set.complete(&[7, 9].map(GroupId), &[GroupId(8)]).unwrap();
+        assert_eq!(set.destroyed().unwrap(), [GroupId(8)]);
+        assert!(set.refuse_other_files().is_err());
         assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
+        for bytes in crate::text::with_marks("7\r\n\r\n9") {
+            std::fs::write(dir.path().join(INDEX), bytes).unwrap();
+            assert_eq!(set.groups().unwrap(), [7, 9].map(GroupId));
+        }
     }
 }

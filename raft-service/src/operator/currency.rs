@@ -84,6 +84,9 @@ impl Reached {
     }
 }
 
+/// Only a leader can confirm a backup. So if a majority answers, a backup waits this long for the end of an election.
+pub(crate) const ELECTION_WAIT: Duration = Duration::from_secs(10);
+
 pub(crate) fn no_leader(group: GroupId) -> String {
     format!("the backup may be outdated, because no leader of group {group} answers")
 }

@@ -26,7 +26,7 @@ A cluster key fits every address, also of later nodes, and never expires. Its ho
 private. A key with a role is valid for as long as the nodes trust the cluster key that has signed it. docs/tls.md shows \
 how to replace a key without an outage. To revoke single nodes or clients, use `certs` instead.
 
-Exit code 0 means that the file is durable. A key was also read back, and has passed a TLS handshake. The command never \
+Exit code 0 means that the file was written and synced. A key was also read back, and has passed a TLS handshake. The command never \
 overwrites a file."))]
 #[command(group = ArgGroup::new("signed").requires("signed_by"))]
 pub(super) struct KeyArgs {

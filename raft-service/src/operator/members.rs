@@ -158,7 +158,7 @@ pub(super) fn left(ends_at: Instant) -> Duration {
 
 /// Waits before another attempt, and returns true. If too little time is left for an attempt, waits
 /// until `ends_at` and returns false.
-pub(super) async fn pause(ends_at: Instant) -> bool {
+pub(crate) async fn pause(ends_at: Instant) -> bool {
     let has_time = left(ends_at) >= 2 * ASK_AGAIN;
     tokio::time::sleep(if has_time { ASK_AGAIN } else { left(ends_at) }).await;
     has_time

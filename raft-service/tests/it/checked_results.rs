@@ -153,3 +153,14 @@ fn certs_warns_if_the_named_client_has_no_key() {
     fs::remove_file(site.path("certs/bob/tls.key")).unwrap();
     certs().fails(0, "bob cannot be used");
 }
+
+#[test]
+fn backup_waits_for_the_end_of_an_election() {
+    let mut site = ProcessCluster::with_directories(3);
+    site.launch_ready(&[1, 2, 3], "--auto");
+    wait_until_safe(&site);
+    let rows = site.raftctl("status --json").json();
+    let leader = rows.as_array().unwrap().iter().position(|it| it["role"] == "leader");
+    site.kill(leader.unwrap_or(0) + 1);
+    site.raftctl("backup --to copy --json").json();
+}

@@ -185,7 +185,10 @@ fn segments_from_an_earlier_pass_of_a_copy_are_removed() {
     let leftovers = early.iter().filter(|(_, path)| !segments(&disk).contains(path));
     let leftovers = Vec::from_iter(leftovers);
     assert!(leftovers.len() > 1);
-    leftovers.iter().for_each(|(contents, path)| disk.put(path, contents));
+    for (contents, path) in &leftovers {
+        disk.life().create(path).unwrap();
+        disk.put(path, contents);
+    }
     assert_eq!(Host::open(&disk).unwrap().views(), story.views());
     assert!(leftovers.iter().all(|(_, path)| !segments(&disk).contains(path)));
 }

@@ -26,7 +26,6 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use super::credentials::provider;
 use crate::Principal;
 use crate::maps::SmallMap;
-use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::sync::lock;
 
 /// Marks both certificates of a cluster key. Its holder may be any node, and is an operator.
@@ -194,8 +193,8 @@ pub(super) fn write_new(path: &Path, text: &str) -> io::Result<()> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut file = options.write(true).create_new(true).open(path)?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-    let written = written
-        .and_then(|()| StdFileSystem.sync_dir(&Path::new(".").join(path).with_file_name(".")));
+    // A user may be allowed to write to the folder, but not to read it.
+    let _ = File::open(path.with_file_name(".")).and_then(|folder| folder.sync_all());
     // An incomplete file would block the next attempt.
     written.inspect_err(|_| drop(fs::remove_file(path)))
 }
