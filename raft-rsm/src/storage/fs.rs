@@ -269,7 +269,6 @@ pub(crate) fn create_empty(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<d
     }
 }
 
-#[cfg(feature = "hosts")]
 pub(crate) fn open_or_create(fs: &dyn FileSystem, path: &Path) -> io::Result<Arc<dyn File>> {
     match fs.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(path),
