@@ -161,8 +161,16 @@ impl Nemesis {
                 cluster.sleep(pause).await;
                 if minority.contains(&id) && random.chance(0.7) && !cluster.has_damaged_disk() {
                     nemesis.emit_fault("wipe during founding", format!("node {id}"));
+                    let was_founded = cluster.is_founded();
                     cluster.wipe(id);
                     wiped.push(id);
+                    // The only data of the cluster is gone. The operator runs `init` again at a start of the last node.
+                    if let Some(last) =
+                        listed.last().filter(|_| was_founded && !cluster.is_founded())
+                    {
+                        nemesis.keep_down(*last);
+                        nemesis.let_start(*last);
+                    }
                 } else {
                     nemesis.emit_fault("crash during founding", format!("node {id}"));
                     cluster.crash(id, crash);

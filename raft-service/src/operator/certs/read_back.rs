@@ -30,13 +30,19 @@ fn verify(dir: &Path) -> Result<(), String> {
     tls.authenticate(&read_chain(dir)?).map(drop).map_err(|error| error.to_string())
 }
 
-#[test]
-fn certificate_with_a_byte_order_mark_works() {
-    let out = tempfile::tempdir().unwrap();
-    let mut authority = super::Authority::new("c".to_owned()).unwrap();
-    authority.enrol(out.path(), "read", "read", [].into()).unwrap();
-    authority.write(out.path(), std::time::Duration::from_hours(24), false).unwrap();
-    let path = out.path().join("read/tls.crt");
-    std::fs::write(&path, format!("\u{feff}{}", std::fs::read_to_string(&path).unwrap())).unwrap();
-    assert_eq!(verify(&out.path().join("read")), Ok(()));
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_with_a_byte_order_mark_works() {
+        let out = tempfile::tempdir().unwrap();
+        let mut authority = super::super::Authority::new("c".to_owned()).unwrap();
+        authority.enrol(out.path(), "read", "read", [].into()).unwrap();
+        authority.write(out.path(), std::time::Duration::from_hours(24), false).unwrap();
+        let path = out.path().join("read/tls.crt");
+        std::fs::write(&path, format!("\u{feff}{}", std::fs::read_to_string(&path).unwrap()))
+            .unwrap();
+        assert_eq!(verify(&out.path().join("read")), Ok(()));
+    }
 }
