@@ -44,7 +44,7 @@ const LISTED_MAX: usize = 16;
 
 const FILE_BYTES_MAX: u64 = 512;
 
-/// What the file says. A file of another incarnation counts as missing.
+/// The meaning of the file's contents. A file of another incarnation counts as missing.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Found {
     #[default]
@@ -61,7 +61,7 @@ pub(crate) struct BirthTime {
     incarnation: Incarnation,
     /// The groups of the suspect replicas. A single node counts as group 0.
     suspects: Mutex<BTreeSet<GroupId>>,
-    /// What the file says. Locked during a write.
+    /// The contents at the last read or write. [`BirthTime::store`] holds this lock while it writes.
     stored: Mutex<Found>,
     /// Whether this start is suspect as a whole, so that even a group may be missing.
     pub(crate) is_copy: bool,

@@ -194,8 +194,8 @@ impl Nemesis {
         }
     }
 
-    /// A suspect sole voter waits for all listed nodes, because its data may be older than their membership. One that has
-    /// no data never answers. So if the voter's data is current, the operator takes the way out that its status names.
+    /// A suspect sole voter waits for all listed nodes, because its data may be older than their membership. A node
+    /// without data gives no status. So if the voter's data is current, the operator deletes its file `birth-time`.
     pub(super) async fn release_sole_voter(self) {
         let cluster = &self.cluster;
         let is_stuck = |own: &Status| {
